@@ -66,18 +66,15 @@ pub use volume::{Volume, data_dir};
 
 /// Metadata backups in the default store, and restoring a volume from them.
 pub mod backup {
-    #[doc(hidden)]
     pub use crate::volume::backup::lost_files::path as lost_files_path;
     pub use crate::volume::backup::remote::Backups;
     #[cfg(feature = "cloud")]
-    #[doc(hidden)]
     pub use crate::volume::restore::{
         FileVersion, FileVersions, KeyRole, KeyUsage, PreparedView, key_usage, list_backups, list_versions,
         prepare_view, remove_view,
     };
     #[cfg(feature = "cloud")]
     pub use crate::volume::restore::{RestoreOptions, Restored, restore, restore_with};
-    #[doc(hidden)]
     pub use crate::volume::{
         backup::flaw::Flaw,
         backup::listing::{BackupChoice, JudgedBackup, ListedBackup},
@@ -157,7 +154,6 @@ pub mod snapshots {
         Notes, Omission, OpenBranch, PathChange, PathFilter, Place, RestorePreview, RestoreReport, Schedule, Selector,
         Side, SnapshotInfo, SnapshotManager, SnapshotSpace, Touched, UndoReport, UndoRequest, UnmergedWork,
     };
-    #[doc(hidden)]
     pub use nexus_history::{ClientChanges, ClientSession, NoteKind, TypedNote, release_free_memory};
 }
 
@@ -179,14 +175,12 @@ pub mod stores {
 /// Replicated zones. [`ZoneManager`](zones::ZoneManager) is the entry point.
 #[cfg(feature = "cluster")]
 pub mod zones {
-    #[doc(hidden)]
     pub use nexus_zone::cluster::integrity::{LastCopies, census::Cause, digests::Verdict, own_share};
     pub use nexus_zone::cluster::membership::{RecoveryError, RecoveryPlan, plan_recovery};
     pub use nexus_zone::cluster::node::{
         Delegation, FailedZone, JoinedZone, MemberStatus, NamedChange, PathChange, Probe, WatchEvent, ZoneReport,
     };
     pub use nexus_zone::cluster::pki::{Invite, InviteError, ZoneId};
-    #[doc(hidden)]
     pub use nexus_zone::cluster::raft::Account;
     pub use nexus_zone::cluster::raft::{MemberId as ZoneMemberId, Role, ZoneIds, ZoneMode, ZoneSettings};
 
@@ -198,7 +192,6 @@ pub mod zones {
         under_replicated_bytes,
     };
     pub use crate::volume::zones::{KEEP_TIME, KeptBackup, KeptReason, RestoredZone};
-    #[doc(hidden)]
     pub use crate::volume::zones::{
         LostContent, LostFile, NewZoneStore, SavedFiles, StoreApproval, Withheld, ZoneRepair, ZoneStoreStatus,
         ZoneStores,

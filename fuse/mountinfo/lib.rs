@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 /// One line of the mount table, with its escapes decoded.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Mount {
@@ -31,7 +30,6 @@ pub struct Mount {
 }
 
 /// The mount table of a process.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct MountInfo {

@@ -43,7 +43,6 @@ impl Connection {
     }
 
     /// Runs a command as [`Connection::exec`] does. `pipes` replace its standard input and output.
-    #[doc(hidden)]
     pub fn exec_on(self, exec: &Exec, timeout: Option<Duration>, pipes: Option<[OwnedFd; 2]>) -> Result<u8, Error> {
         use Signal::*;
         supervisor::check_standard_streams()?;

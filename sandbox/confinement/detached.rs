@@ -43,7 +43,6 @@ impl Detached {
 
     /// Shows this process's executable in the sandbox, read-only. It must call `transfer::main` when it is started as
     /// `transfer::PROCESS_NAME`.
-    #[doc(hidden)]
     pub fn with_transfers(self) -> Detached {
         Detached { transfer_program: std::env::current_exe().ok(), ..self }
     }

@@ -38,7 +38,6 @@ mod restrict;
 mod supervisor;
 mod support;
 mod sys;
-#[doc(hidden)]
 pub mod transfer;
 mod user;
 
@@ -49,22 +48,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use cgroup::Limits;
-#[doc(hidden)]
 pub use cgroup::units::{move_to_own_unit, warning_about_unit};
 pub use connection::Connection;
 pub use defaults::seems_secret;
 pub use detached::{Detached, Exec};
 pub use error::Error;
-#[doc(hidden)]
 pub use extras::{Extras, Overlay};
-#[doc(hidden)]
 pub use init::{replay, restart::resume_init};
 pub use monitor::Monitor;
-#[doc(hidden)]
 pub use namespaces::FileNumber;
 pub use network::host_sockets;
 pub use nexus_relay as relay;
-#[doc(hidden)]
 pub use plain_builds::{Admitted, BuildDirectories};
 pub use plan::Shown;
 pub use resolve::{Resolved, resolve};
@@ -106,7 +100,6 @@ pub struct Sandbox {
     /// A FUSE file system to mount inside the sandbox.
     pub fuse: Option<FuseMount>,
     /// A directory of that file system to show at a further path, which is empty if the server does not have it.
-    #[doc(hidden)]
     pub part_of_fuse: Option<Bind>,
     /// Files that exist only inside the sandbox.
     pub files: Option<Files>,
@@ -131,7 +124,6 @@ pub struct Sandbox {
     /// Makes the sandbox run the commands of its clients instead of `command`.
     pub detached: Option<Detached>,
     /// A read-only file, in a directory of its own, that [`Monitor::write_status`] replaces while the command runs.
-    #[doc(hidden)]
     pub status: Option<FileCopy>,
 }
 
@@ -213,7 +205,6 @@ impl Sandbox {
 
     /// Like [`Sandbox::run_watched`]. A further thread calls `answer` once, when the command starts. That must return when
     /// its descriptor becomes readable, at the end of the sandbox.
-    #[doc(hidden)]
     pub fn run_with(
         &self,
         extras: &Extras,
@@ -229,7 +220,6 @@ impl Sandbox {
         self.explain_with(&Extras::default())
     }
 
-    #[doc(hidden)]
     pub fn explain_with(&self, extras: &Extras) -> Result<BTreeMap<PathBuf, Shown>, Error> {
         let table = error::Context::context(mount_table::MountTable::read(), "read the mount table")?;
         Ok(plan::Plan::new(self, extras, &network::HostNetwork::read(self), &table, true)?.explain())

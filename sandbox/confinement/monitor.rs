@@ -63,11 +63,9 @@ pub(crate) struct Home {
 
 impl Monitor {
     /// The name of the socket beside the status file.
-    #[doc(hidden)]
     pub const SOCKET: &str = "socket";
 
     /// Where the command's connections to [`Monitor::SOCKET`] arrive.
-    #[doc(hidden)]
     pub fn listener(&self) -> Option<&UnixListener> {
         Some(&self.status.as_ref()?.listener)
     }
@@ -78,7 +76,6 @@ impl Monitor {
     }
 
     /// Replaces the status file in one step, if the sandbox has one.
-    #[doc(hidden)]
     pub fn write_status(&self, content: &[u8]) -> io::Result<()> {
         let Some(StatusFile { name, dir, .. }) = &self.status else { return Ok(()) };
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -87,7 +84,6 @@ impl Monitor {
     }
 
     /// A file of the sandbox's /proc/net, while it runs under network rules.
-    #[doc(hidden)]
     pub fn network_table(&self, name: &str) -> Option<String> {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC;
         let file = rustix::fs::openat(self.network_tables.as_ref()?, name, flags, Mode::empty()).ok()?;
@@ -95,13 +91,11 @@ impl Monitor {
     }
 
     /// The sandbox's /proc, if it has a FUSE mount. The requests of that name their callers by the ids there.
-    #[doc(hidden)]
     pub fn processes(&self) -> Option<&OwnedFd> {
         self.processes.as_ref()
     }
 
     /// What the user has to know about granted files that have been replaced since the last call.
-    #[doc(hidden)]
     pub fn take_notices(&self) -> Vec<String> {
         std::mem::take(&mut self.notices.lock())
     }
@@ -125,7 +119,6 @@ impl Monitor {
     }
 
     /// Replaces the file that [`Monitor::home_file`] reads, in one step.
-    #[doc(hidden)]
     pub fn replace_home_file(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         const TEMPORARY: &str = ".nexus-new";
         let outside = || io::Error::other("it is not in the run's home directory");

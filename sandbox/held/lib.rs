@@ -28,15 +28,9 @@ mod safe;
 mod shell;
 mod store;
 
-#[doc(hidden)]
 pub use apply::Obstacle;
-#[doc(hidden)]
 pub use origin::{ClientOrigin, Origin};
-#[doc(hidden)]
 pub use overlay::{OverlayChange, is_held_file};
-#[doc(hidden)]
 pub use path_fs::PathFs;
-#[doc(hidden)]
 pub use shell::shell_word;
-#[doc(hidden)]
 pub use store::{Action, HeldStore, News, Outcome, Report, Selection, Which};

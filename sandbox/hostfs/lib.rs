@@ -31,10 +31,8 @@ mod scopes;
 mod tests;
 mod tree;
 
-#[doc(hidden)]
 pub use ahead::{Counted, WorkAhead};
 pub use branch::Branch;
-#[doc(hidden)]
 pub use changes::{
     BranchCommits, LineCounts, Revert, SavedVersion, force_undo, losses, merge_commits, redo, reftable_changes, revert,
     saved_versions, unmerged_commits, unmerged_work,
@@ -44,20 +42,16 @@ pub use changes::{
     finish_interrupted, merge, moved_refs, repositories, undo,
 };
 pub use disk::FileNumber;
-#[doc(hidden)]
 pub use disk::{ChangeClock, HostTraits, LINKED_GIT_DIR, shown_path};
 pub use fs::HostFs;
 pub use nexus_history::rules::git::objects::verify_commits;
-#[doc(hidden)]
 pub use plain_builds::{PlainBuilds, Refusal};
 pub use record::Budget;
-#[doc(hidden)]
 pub use record::{Span, evict_build_output, evict_superseded, superseded_bytes};
 pub use recorder::Recorder;
 pub use tree::Tree;
 
 /// What `nexus-held` needs to store its overlays on the host, and to show them as diffs.
-#[doc(hidden)]
 pub mod parts {
     pub use crate::changes::file::{File, Source};
     pub use crate::disk::{OrError, OwnerAccess, Root, split, unless_absent};

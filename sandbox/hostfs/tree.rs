@@ -33,7 +33,6 @@ impl Tree {
     }
 
     /// Opens a directory to change it in place, with the git directory `repository` at [`LINKED_GIT_DIR`](crate::LINKED_GIT_DIR).
-    #[doc(hidden)]
     pub fn open_linked(dir: &Path, repository: &Path) -> Result<Tree> {
         Ok(Tree { dir: dir.into(), host: Arc::new(Root::open_linked(dir, repository)?), branch: None })
     }
@@ -156,7 +155,6 @@ impl Tree {
     }
 
     /// Returns the value of git's `HEAD`, if the directory has a repository.
-    #[doc(hidden)]
     pub fn git_head(&self) -> Option<Vec<u8>> {
         WorkTree { top: Vec::new(), git_dir: self.own_git_dir() }.head(self)
     }

@@ -17,7 +17,6 @@ pub const MAX_EVENTS: usize = 4096;
 /// The reason of a denial that a further rule would lift.
 pub const NOT_ALLOWED: &str = "not allowed";
 /// The reason of a failure that only the end of the command has caused.
-#[doc(hidden)]
 pub const SANDBOX_ENDED: &str = "the sandbox ended first";
 /// The host of a connection that came in through a published port.
 pub const PUBLISHED_HOST: &str = "(published)";
@@ -58,7 +57,6 @@ impl Connection {
 }
 
 /// A request that was forwarded to a host with a secret. All its fields are printable ASCII.
-#[doc(hidden)]
 #[derive(Clone)]
 pub struct SentRequest {
     pub method: String,

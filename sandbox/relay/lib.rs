@@ -37,7 +37,6 @@ mod outside;
 mod proxy;
 mod pump;
 mod rules;
-#[doc(hidden)]
 pub mod secrets;
 mod server;
 mod services;
@@ -46,7 +45,6 @@ mod stand_in;
 
 pub use error::Error;
 pub use events::{Connection, MAX_CONNECTIONS, MAX_EVENTS, NOT_ALLOWED, OVERFLOW_HOST, PUBLISHED_HOST};
-#[doc(hidden)]
 pub use events::{SANDBOX_ENDED, SentRequest};
 pub use gateway::Inside;
 pub use namespace::prepare_namespace;

@@ -49,7 +49,6 @@ impl Relay {
     }
 
     /// Starts a relay that also puts secrets into the requests to their hosts.
-    #[doc(hidden)]
     pub fn start_with(
         rules: &[Rules],
         inside: Inside,
@@ -88,19 +87,16 @@ impl Relay {
     }
 
     /// Allows a further port of this machine, whatever the rules say. Repeating it is harmless.
-    #[doc(hidden)]
     pub fn allow_local(&self, port: u16) -> Result<(), Error> {
         self.change(|gateway| gateway.allow_local(port))
     }
 
     /// Publishes a further port, whatever the rules say. Repeating it is harmless.
-    #[doc(hidden)]
     pub fn publish(&self, port: u16) -> Result<(), Error> {
         self.change(|gateway| gateway.publish(port))
     }
 
     /// The ports of the command's servers that could be published. `table` has the sandbox's /proc/net/tcp and tcp6.
-    #[doc(hidden)]
     pub fn unpublished_ports(&self, table: &str) -> BTreeSet<u16> {
         let listeners = table.lines().filter_map(listening_address);
         listeners.filter(|address| self.shared.gateway.could_publish(*address)).map(|address| address.port()).collect()
@@ -121,7 +117,6 @@ impl Relay {
     }
 
     /// Returns the requests to hosts with a secret since the last call.
-    #[doc(hidden)]
     pub fn take_requests(&self) -> Vec<SentRequest> {
         self.shared.gateway.events.take_requests()
     }

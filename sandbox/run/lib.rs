@@ -26,27 +26,17 @@ pub use nexus_services::api::UndoInfo;
 
 pub use crate::api::{Finished, Run, init};
 
-// The rest is for the command line, and has no stable API.
-#[doc(hidden)]
+// The rest is for the command line.
 pub mod detached;
-#[doc(hidden)]
 pub mod home;
-#[doc(hidden)]
 pub mod manifest;
-#[doc(hidden)]
 pub mod preset;
-#[doc(hidden)]
 pub mod rules;
-#[doc(hidden)]
 pub mod saved;
-#[doc(hidden)]
 pub mod script;
-#[doc(hidden)]
 pub mod start;
 
-#[doc(hidden)]
 pub use self::policy::resolve_lift;
-#[doc(hidden)]
 pub use crate::{
     api::run_if_helper,
     baseline::sandbox as baseline_sandbox,

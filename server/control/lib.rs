@@ -43,12 +43,9 @@ pub use nexus_remote::lines::{MAX_REQUEST_BYTES, VERSION};
 pub use progress::with_progress;
 pub use quotas::{QuotaRequest, QuotaStatus};
 pub use reply::{MountedTree, Parts, Reply};
-#[doc(hidden)]
 pub use request::BackupRequest;
 pub use request::{Request, StoreLimitsText, StorePlace};
-#[doc(hidden)]
 pub use runs::{AddedStep, PlainDirectories, PlainDirectory, StepCause, StepNews, UndoRecord};
-#[doc(hidden)]
 pub use runs::{
     AtomicUndo, Choice, FileSides, GitCounts, PauseStatus, PickedHunks, RevertScope, RunPart, StepFile, StepStatus,
     Timeline,
@@ -57,20 +54,16 @@ pub use runs::{
     ChangeCounts, Confinement, DirectoryIdentity, NewRun, PrivateFolder, RunKind, RunPointStatus, RunReply, RunRequest,
     RunSelector, RunState, RunStatus, SavedSpace, VersionStatus,
 };
-#[doc(hidden)]
 pub use runs::{Decision, Granted, HeldBy, HeldOutcome, HoldReport, HoldStep, PortGrant, PortOutcome, WorkspaceOrigin};
 pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};
-#[doc(hidden)]
 pub use server::{encode_reply, known_request};
 pub use socket::Listener;
 pub use status::{
     AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, ServerStatus, SpaceStatus, Status,
     StoreStatus, ZoneStatus,
 };
-#[doc(hidden)]
 pub use token::with_newest_token;
 pub use token::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, Token};
-#[doc(hidden)]
 pub use zones::{BackupFlaw, NewShare, StoreAccess, StoreBackupList, ZoneStoreMap, ZoneStoreSetup};
 pub use zones::{
     FailedZoneStatus, LostFileStatus, LostFiles, NestedMembership, OfflineWork, RepairReport, SharedZoneStatus,

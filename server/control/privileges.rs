@@ -116,7 +116,6 @@ impl Request {
     }
 
     /// Whether it only shows or waits for the state of zones, so that the owner of a zone's top directory may send it.
-    #[doc(hidden)]
     pub fn is_for_zone_owners(&self) -> bool {
         use ZoneRequest::*;
         let Request::Zone { ask } = self else { return false };

@@ -24,19 +24,16 @@ pub enum Reply {
     /// Success, with nothing to report.
     Done,
     /// The local user who stands for a zone's owner.
-    #[doc(hidden)]
     ZoneOwner {
         /// `None` unless this node has chosen one.
         owner: Option<nexus::zones::Account>,
     },
     /// The content of a zone that this node lacks.
-    #[doc(hidden)]
     MissingContent {
         /// Its size.
         bytes: u64,
     },
     /// The disk space for joining a zone.
-    #[doc(hidden)]
     JoinSpace {
         /// The replicas that a new member would get.
         needed_bytes: u64,
@@ -44,13 +41,11 @@ pub enum Reply {
         room_bytes: u64,
     },
     /// Reply to [`super::ZoneRequest::MemberWriter`].
-    #[doc(hidden)]
     Writer {
         /// The writer id.
         writer: u32,
     },
     /// Reply to [`super::ZoneRequest::NestedMemberships`].
-    #[doc(hidden)]
     NestedMemberships {
         /// The zones, each after the one that it is mounted in.
         zones: Vec<super::NestedMembership>,
@@ -68,19 +63,16 @@ pub enum Reply {
         conflicts: Vec<super::ZoneConflictStatus>,
     },
     /// Reply to [`super::ZoneRequest::KeptBackups`].
-    #[doc(hidden)]
     KeptBackups {
         /// The backups, oldest first.
         backups: Vec<nexus::zones::KeptBackup>,
     },
     /// Reply to [`super::ZoneRequest::Stores`].
-    #[doc(hidden)]
     ZoneStores {
         /// The stores.
         stores: super::ZoneStoreMap,
     },
     /// Reply to [`super::ZoneRequest::StoreBackups`].
-    #[doc(hidden)]
     StoreBackups {
         /// When each was taken, in Unix seconds.
         times: Vec<i64>,
@@ -89,7 +81,6 @@ pub enum Reply {
         flaws: Vec<super::BackupFlaw>,
     },
     /// Reply to [`super::ZoneRequest::RestoreBackup`] and [`super::ZoneRequest::RestoreFromStore`].
-    #[doc(hidden)]
     RestoredZone {
         /// The new zone's name.
         name: String,
@@ -113,7 +104,6 @@ pub enum Reply {
     /// Reply to [`super::Request::Status`].
     Status(Box<Status>),
     /// The kept backups of a volume, oldest first.
-    #[doc(hidden)]
     Backups { backups: Vec<nexus::backup::ListedBackup> },
     /// Reply to [`super::Request::Gc`].
     Reclaimed {
@@ -222,13 +212,11 @@ pub enum Reply {
         checked: String,
     },
     /// Reply to [`super::ZoneRequest::Lost`].
-    #[doc(hidden)]
     LostFiles {
         /// The files.
         page: super::LostFiles,
     },
     /// Reply to [`super::ZoneRequest::Repair`].
-    #[doc(hidden)]
     ZoneRepair {
         /// What was found and done.
         report: super::RepairReport,

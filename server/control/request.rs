@@ -18,7 +18,6 @@ pub enum Request {
     /// Run garbage collection now.
     Gc,
     /// Ask about or change the volume's backups.
-    #[doc(hidden)]
     Backups {
         /// What to do.
         ask: BackupRequest,
@@ -354,7 +353,6 @@ pub struct StoreLimitsText {
 }
 
 /// A request about a volume's backups. `name` is that of a store.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 pub enum BackupRequest {

@@ -240,7 +240,6 @@ fn parse_envelope(line: &[u8]) -> CodedResult<Option<Token>> {
 /// The request in a line, if this release knows it.
 ///
 /// The parser is megabytes of machine code. A crate that called serde itself would compile it again, at its own level.
-#[doc(hidden)]
 #[inline(never)]
 pub fn known_request(line: &[u8]) -> Option<Request> {
     parse_request(line).ok().map(|line| line.request)
@@ -321,7 +320,6 @@ fn send_line(mut stream: &UnixStream, mut line: Vec<u8>) -> io::Result<()> {
 }
 
 /// The last line of an answer, without its newline.
-#[doc(hidden)]
 #[inline(never)]
 pub fn encode_reply(result: CodedResult<Reply>) -> io::Result<Vec<u8>> {
     let line = ReplyLine::Result(result).encode()?;

@@ -201,15 +201,12 @@ pub struct BackupStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub zones_left_out: Vec<String>,
     /// The name of the store that holds the backups.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<String>,
     /// The earlier backups.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept: Option<nexus::backup::KeptSummary>,
     /// The backup that this mount shows, if it was made with `--from`.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shown: Option<nexus::backup::ShownBackup>,
 }
@@ -226,7 +223,6 @@ pub struct StoreStatus {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub volatile: bool,
     /// Whether it has a key.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
     /// Maximum concurrent requests, if limited.

@@ -64,7 +64,6 @@ fn variable(name: &str) -> Option<OsString> {
 ///
 /// If the server refuses a new token, the one that has last worked is tried, so a mistake in the file does not end a
 /// program whose old token is still valid. The server has then not executed the request.
-#[doc(hidden)]
 pub fn with_newest_token<T>(
     endpoint: &Endpoint,
     mut request: impl FnMut(&Endpoint) -> Result<T, CallError>,
@@ -132,7 +131,6 @@ impl Token {
     }
 
     /// The file of this process's token, which a session must watch for a renewed one.
-    #[doc(hidden)]
     pub fn file() -> Option<PathBuf> {
         Source::get().ok()??.file.clone()
     }

@@ -73,7 +73,6 @@ pub enum ZoneRequest {
         member: String,
     },
     /// Get a member's writer id, which identifies its node in every zone. A member's id differs between zones.
-    #[doc(hidden)]
     MemberWriter {
         /// The zone.
         name: String,
@@ -81,7 +80,6 @@ pub enum ZoneRequest {
         member: String,
     },
     /// List the zones below a zone, at any depth, of which a node is or may be a member.
-    #[doc(hidden)]
     NestedMemberships {
         /// The outer zone.
         name: String,
@@ -119,10 +117,8 @@ pub enum ZoneRequest {
         enabled: bool,
     },
     /// List the backups of zones that are kept beside the volume's newest one.
-    #[doc(hidden)]
     KeptBackups,
     /// Create a zone from a kept backup, and mount it.
-    #[doc(hidden)]
     RestoreBackup {
         /// The zone that the backup is of.
         name: String,
@@ -130,7 +126,6 @@ pub enum ZoneRequest {
         inode: u64,
     },
     /// Delete a kept backup.
-    #[doc(hidden)]
     ForgetBackup {
         /// The zone that the backup is of.
         name: String,
@@ -283,19 +278,16 @@ pub enum ZoneRequest {
         name: String,
     },
     /// Count the content that this node is meant to have, and lacks.
-    #[doc(hidden)]
     MissingContent {
         /// The zone.
         name: String,
     },
     /// Get the local user who stands for the zone's owner on this node.
-    #[doc(hidden)]
     Owner {
         /// The zone.
         name: String,
     },
     /// Choose the local user who stands for the zone's owner on this node.
-    #[doc(hidden)]
     SetOwner {
         /// The zone.
         name: String,
@@ -303,19 +295,16 @@ pub enum ZoneRequest {
         owner: Option<Account>,
     },
     /// Free this node's replicas of content that enough other members have.
-    #[doc(hidden)]
     Trim {
         /// The zone.
         name: String,
     },
     /// Compare the replicas that a new member would get with this node's room for them.
-    #[doc(hidden)]
     JoinSpace {
         /// The invitation, which stays valid.
         invite: String,
     },
     /// List the files with content that no member serves.
-    #[doc(hidden)]
     Lost {
         /// The zone.
         name: String,
@@ -323,7 +312,6 @@ pub enum ZoneRequest {
         skip: u64,
     },
     /// Check a zone, and make the repairs that need the operator.
-    #[doc(hidden)]
     Repair {
         /// The zone.
         name: String,
@@ -333,7 +321,6 @@ pub enum ZoneRequest {
         user: u32,
     },
     /// Leave a zone, even if that deletes the last copy of some content.
-    #[doc(hidden)]
     ForceLeave {
         /// The zone.
         name: String,
@@ -341,7 +328,6 @@ pub enum ZoneRequest {
         user: u32,
     },
     /// Turn a directory into a zone with a store, which is checked first. Returns an invitation.
-    #[doc(hidden)]
     ShareWithStore {
         /// The directory and the settings of the zone.
         share: NewShare,
@@ -349,7 +335,6 @@ pub enum ZoneRequest {
         setup: Box<ZoneStoreSetup>,
     },
     /// Create an empty, unmounted zone with a store, which is checked first.
-    #[doc(hidden)]
     CreateWithStore {
         /// The new zone's name.
         name: String,
@@ -359,10 +344,8 @@ pub enum ZoneRequest {
         setup: Box<ZoneStoreSetup>,
     },
     /// Report the stores of all zones.
-    #[doc(hidden)]
     Stores,
     /// Set a zone's store, or move it to another.
-    #[doc(hidden)]
     SetStore {
         /// The zone.
         name: String,
@@ -370,7 +353,6 @@ pub enum ZoneRequest {
         setup: Box<ZoneStoreSetup>,
     },
     /// Set how long a zone's store keeps earlier backups.
-    #[doc(hidden)]
     KeepBackups {
         /// The zone.
         name: String,
@@ -381,7 +363,6 @@ pub enum ZoneRequest {
         keep_tiers: Vec<nexus::backup::KeepTier>,
     },
     /// Let this member use the zone's store directly.
-    #[doc(hidden)]
     ApproveStore {
         /// The zone.
         name: String,
@@ -389,13 +370,11 @@ pub enum ZoneRequest {
         access: StoreAccess,
     },
     /// Stop this member from using the zone's store directly.
-    #[doc(hidden)]
     RevokeStore {
         /// The zone.
         name: String,
     },
     /// Take the zone's store back from a restored or recovered copy.
-    #[doc(hidden)]
     ClaimStore {
         /// The zone.
         name: String,
@@ -403,13 +382,11 @@ pub enum ZoneRequest {
         force: bool,
     },
     /// List the backups in a zone's store.
-    #[doc(hidden)]
     StoreBackups {
         /// The store.
         place: StorePlace,
     },
     /// Create a zone from a backup in a zone's store, and mount it.
-    #[doc(hidden)]
     RestoreFromStore {
         /// The store.
         place: StorePlace,
@@ -421,7 +398,6 @@ pub enum ZoneRequest {
 }
 
 /// A directory to share, and the settings of its zone.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewShare {
@@ -442,7 +418,6 @@ pub struct NewShare {
 }
 
 /// A new store for a zone.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ZoneStoreSetup {
@@ -456,7 +431,6 @@ pub struct ZoneStoreSetup {
 }
 
 /// The backups in a zone's store.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct StoreBackupList {
     /// When each was taken, in Unix seconds.
@@ -465,7 +439,6 @@ pub struct StoreBackupList {
 }
 
 /// What is wrong with one of them.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackupFlaw {
     pub time: i64,
@@ -474,7 +447,6 @@ pub struct BackupFlaw {
 }
 
 /// What a member's operator approves of a zone's store. Keys and credentials are referred to, never sent.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StoreAccess {
@@ -493,11 +465,9 @@ pub struct StoreAccess {
 }
 
 /// The stores of zones, by the zone's id.
-#[doc(hidden)]
 pub type ZoneStoreMap = BTreeMap<String, ZoneStoreStatus>;
 
 /// A page of the files with content that no member serves.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LostFiles {
     /// The files, sorted by path.
@@ -518,7 +488,6 @@ impl LostFiles {
 }
 
 /// A file with content that no member serves.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LostFileStatus {
     /// The path from the zone's root.
@@ -530,7 +499,6 @@ pub struct LostFileStatus {
 }
 
 /// The result of [`ZoneRequest::Repair`].
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RepairReport {
     /// What was repaired.
@@ -704,7 +672,6 @@ impl UnjoinedZone {
 }
 
 /// What this node knows of another node's membership in a nested zone.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NestedMembership {
     /// The zone's name.

@@ -39,7 +39,6 @@ pub fn start(dir: &VolumeDir) -> CodedResult<Ready> {
 }
 
 /// Runs as the daemon of the volume whose state is in `dir`.
-#[doc(hidden)]
 pub fn run(settings: &Settings, dir: &Path) -> ExitCode {
     let reporter = Reporter::begin();
     logger::init(settings.log);

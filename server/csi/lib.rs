@@ -15,9 +15,6 @@ mod settings;
 mod state;
 mod volume;
 
-#[doc(hidden)]
 pub use daemon::run as run_daemon;
-#[doc(hidden)]
 pub use plugin::run as run_plugin;
-#[doc(hidden)]
 pub use settings::Settings;

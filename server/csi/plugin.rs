@@ -26,7 +26,6 @@ use crate::settings::{DRIVER_NAME, Settings};
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the plugin until SIGTERM or SIGINT.
-#[doc(hidden)]
 pub fn run(settings: Settings) -> CodedResult<()> {
     logger::init(settings.log);
     check(&settings)?;

@@ -10,7 +10,6 @@ use nexus_client::connect::ServerFlags;
 pub const DRIVER_NAME: &str = "csi.nexusfs";
 
 /// The settings of the plugin and its daemons. Paths are absolute.
-#[doc(hidden)]
 pub struct Settings {
     pub server: ServerFlags,
     pub node: String,

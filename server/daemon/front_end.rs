@@ -132,13 +132,11 @@ pub trait HistoryMounts: Send + Sync {
     }
 
     /// The files of a branch that are open for writing in its mounts and runs.
-    #[doc(hidden)]
     fn written_files(&self, _branch: ZoneIndex) -> Vec<FileId> {
         Vec::new()
     }
 
     /// Whether a branch has a mount on which opens do not reach the daemon.
-    #[doc(hidden)]
     fn has_unseen_opens(&self, _branch: ZoneIndex) -> bool {
         false
     }

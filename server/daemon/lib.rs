@@ -38,10 +38,8 @@ mod standalone;
 mod stores;
 pub mod zones;
 
-#[doc(hidden)]
 pub use admission::zone_owners::ZoneOwners;
 pub use handler::{Clients, VolumeServer, exiting};
-#[doc(hidden)]
 pub use private_paths::credentials_in_home;
 pub use served::Served;
 pub use settings::{Extras, ServerSettings};

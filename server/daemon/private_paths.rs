@@ -25,7 +25,6 @@ const CREDENTIALS_IN_HOME: &[&str] =
     &[".aws/config", ".aws/credentials", ".config/gcloud/application_default_credentials.json"];
 
 /// The default credentials files of stores. Every daemon of this user lists them.
-#[doc(hidden)]
 pub fn credentials_in_home() -> Vec<PathBuf> {
     let Some(home) = std::env::home_dir() else { return Vec::new() };
     CREDENTIALS_IN_HOME.iter().map(|file| home.join(file)).collect()

@@ -133,13 +133,11 @@ impl BucketFs {
     }
 
     /// Uploads all changes so far, also those of open files. One whose upload fails is kept on this disk.
-    #[doc(hidden)]
     pub fn upload_all(&self) -> nexus_kernel::Result<()> {
         self.state.upload_all()
     }
 
     /// Gives all directories these permission bits, and all files the same without the right to execute.
-    #[doc(hidden)]
     pub fn set_mode(&self, mode: u32) {
         self.state.mode.store(mode, std::sync::atomic::Ordering::Relaxed);
     }

@@ -55,7 +55,6 @@ pub use distro::{Distro, ServiceList};
 pub use drivers::{Drivers, MetastoreKind, ObjectStoreKind};
 pub use environment::Environment;
 pub use limits::{Count, LimitsChange, Rate};
-#[doc(hidden)]
 pub use location::KEEP_BACKUPS;
 pub(crate) use location::check_endpoint;
 pub use location::{FENCING, NO_FENCING, StoreLocation};
@@ -65,7 +64,6 @@ pub use service_stores::{CacheStoreLocation, RecordStoreLocation, ServiceStoreCo
 pub use settings::{Config, DEFAULT_STORE_CACHE, DEFAULT_VOLUME, Settings};
 pub use units::{BackupTimes, ByteSize, DEFAULT_BACKUP_INTERVAL};
 pub use values::{fsync_name, parse_fsync, parse_level};
-
 
 #[cfg(test)]
 mod tests;

@@ -26,7 +26,6 @@ mod context;
 mod fsck;
 mod gc;
 mod group_commit;
-#[doc(hidden)]
 pub mod integrity;
 mod layout;
 mod metadata;
@@ -44,7 +43,6 @@ mod upload;
 mod write;
 mod zones;
 
-#[doc(hidden)]
 pub use checksum::transfer as checksum_transfer;
 pub use config::{ContentConfig, ReclaimConfig};
 pub use fsck::check::{
@@ -52,17 +50,14 @@ pub use fsck::check::{
 };
 pub use fsck::repair::{RepairPlan, plan_repair, plan_repair_from};
 pub use gc::{Garbage, GcTotals, Migrated, Progress, ReclaimHandle, Reclaimer, Scrubbed};
-#[doc(hidden)]
 pub use gc::{SealObstacle, Unsealed};
 pub use read::residency::{Cursor, OthersContent, Residency};
 pub use recovery::stale_copy::StaleCopyCheck;
 pub use segment_store::{SegmentStore, init_blob_counter};
 pub use space::deletion::Sent;
 pub use space::waiter::{DiskFullPolicy, WhenFull};
-#[doc(hidden)]
 pub use space::waiter::{ZoneBacklog, ZoneBacklogCounter};
 pub use store_table::StoreShape;
-#[doc(hidden)]
 pub use zones::catch_up_with_earlier_process;
 pub use zones::{Held, ZoneSet, is_own};
 

@@ -182,26 +182,22 @@ impl SegmentStore {
 
     /// Sets how to count the dead bytes in this node's copies of other members' content, which share the disk. A write
     /// that finds the disk full waits while they are being freed.
-    #[doc(hidden)]
     pub fn set_dead_replica_counter(&self, count: Box<dyn Fn() -> u64 + Send + Sync>) {
         self.space.waiter.dead_replicas.set_counter(count);
     }
 
     /// Sets how to count the content on this disk that waits for the zones' stores. A write that finds the disk full
     /// waits while that is being uploaded.
-    #[doc(hidden)]
     pub fn set_zone_backlog_counter(&self, count: ZoneBacklogCounter) {
         self.space.waiter.set_zone_backlog_counter(count);
     }
 
     /// Whether one of this node's blobs takes space on its disk, outside the caches.
-    #[doc(hidden)]
     pub fn is_on_disk(&self, blob: BlobId) -> bool {
         !self.stores.is_remote(blob) || self.segments.contains(blob)
     }
 
     /// Makes the cache of the zones' stores give up disk space before a write is refused.
-    #[doc(hidden)]
     pub fn set_zone_cache(&self, cache: &Arc<dyn ObjectStore>) {
         self.space.budget.zone_cache.get_or_init(|| Arc::downgrade(cache));
     }
@@ -273,7 +269,6 @@ impl SegmentStore {
     }
 
     /// Sends the new content of store `from` to `to`, which may be the same again. A remote `from` is then only read.
-    #[doc(hidden)]
     pub fn redirect(&self, from: StoreId, to: StoreId) -> Result<()> {
         // A batch of copies has one target.
         let _pass = self.gc_lock.lock();
@@ -283,14 +278,12 @@ impl SegmentStore {
     }
 
     /// The store that receives the content that is placed in `store`.
-    #[doc(hidden)]
     pub fn target(&self, store: StoreId) -> StoreId {
         self.stores.target(store)
     }
 
     /// Numbers new blobs from `first` on, after a takeover. Those among `listed` that the other side has made since are
     /// garbage here.
-    #[doc(hidden)]
     pub fn continue_at(&self, first: u64, listed: &BTreeSet<BlobId>) -> Result<()> {
         let mut counter = self.segments.counter();
         let theirs = counter.next()..first;
@@ -307,20 +300,17 @@ impl SegmentStore {
     }
 
     /// What the requests to a store have shown.
-    #[doc(hidden)]
     pub fn observed(&self, id: StoreId) -> Option<Observed> {
         Some(self.stores.get(id).ok()?.objects.observed())
     }
 
     /// The remote stores, with their caches.
-    #[doc(hidden)]
     pub fn remote_stores(&self) -> BTreeMap<StoreId, Arc<dyn ObjectStore>> {
         let remote = self.stores.all().into_iter().filter(|store| self.stores.is_remote_store(store.id));
         remote.map(|store| (store.id, store.objects.clone())).collect()
     }
 
     /// Downloads a sealed blob, and verifies all of it. Its damage is an error, and is not recorded.
-    #[doc(hidden)]
     pub fn verify_object(&self, blob: BlobId) -> Result<u64> {
         self.reader.verify_upload(blob)
     }
@@ -341,7 +331,6 @@ impl SegmentStore {
     }
 
     /// Sets whether all reads from local files are verified, and not only those of replicated zones and of copies.
-    #[doc(hidden)]
     pub fn set_verify_reads(&self, verifies: bool) {
         self.reader.set_verify_all(verifies);
     }
@@ -358,7 +347,6 @@ impl SegmentStore {
     }
 
     /// Whether any store is remote, so that this disk only caches its content.
-    #[doc(hidden)]
     pub fn has_remote_store(&self) -> bool {
         self.stores.all().iter().any(|store| !store.is_local())
     }
@@ -425,7 +413,6 @@ impl SegmentStore {
     }
 
     /// The segments that the backup in progress needs uploaded.
-    #[doc(hidden)]
     pub fn backup_pins(&self) -> &BackupPins {
         &self.backup_pins
     }
@@ -441,19 +428,16 @@ impl SegmentStore {
     }
 
     /// Takes retained blobs out of the deletion queue, because a zone that is being restored refers to them.
-    #[doc(hidden)]
     pub fn reprieve(&self, blobs: &BTreeSet<BlobId>) {
         self.deletions.reprieve(blobs);
     }
 
     /// Lists the segments and the blobs in all stores, with their lengths.
-    #[doc(hidden)]
     pub fn stored_blobs(&self) -> Result<std::collections::BTreeMap<BlobId, u64>> {
         self.recovery.list_files()
     }
 
     /// The length of a blob's segment or object. It asks the store, since a checksum file may come from a backup.
-    #[doc(hidden)]
     pub fn stored_len(&self, blob: BlobId) -> Result<u64> {
         self.reader.blob_len(blob)
     }

@@ -34,7 +34,6 @@ pub struct BranchNotes {
     /// When it expires, in seconds since 1970.
     pub expires: Option<i64>,
     /// If it has expired: when it will be removed, in seconds since 1970.
-    #[doc(hidden)]
     pub kept_until: Option<i64>,
     /// Why it may lack changes that a client has reported as done. It cannot be merged then.
     pub incomplete: Option<String>,
@@ -97,7 +96,6 @@ impl Notes<'_> {
     }
 
     /// Returns an error for each branch whose creator or expiry cannot be read.
-    #[doc(hidden)]
     pub fn unreadable(&self) -> Vec<io::Error> {
         let all = self.0.catalog.engine.dir.path().join(NOTES_DIR);
         let check =

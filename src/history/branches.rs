@@ -152,14 +152,12 @@ impl SnapshotManager {
     }
 
     /// Lists the names and ids of this node's branches. It waits for no zone.
-    #[doc(hidden)]
     pub fn branch_ids(&self) -> Result<Vec<(String, u64)>> {
         let working = self.catalog.records()?.into_iter().filter(|record| record.role == BranchRole::Working);
         Ok(working.map(|record| (record.name, record.id.0)).collect())
     }
 
     /// Returns the name of the branch at an index, and the path of its directory in its parent.
-    #[doc(hidden)]
     pub fn describe_branch(&self, index: nexus_kernel::ZoneIndex) -> Option<(String, std::path::PathBuf)> {
         let (record, _) = self.catalog.timeline_of(FileId::new(index, nexus_kernel::Ino::ROOT)).ok()?.branch?;
         let info = self.branch_info((*record).clone()).ok()?;
@@ -167,13 +165,11 @@ impl SnapshotManager {
     }
 
     /// When the snapshot that a branch starts from was taken.
-    #[doc(hidden)]
     pub fn branch_point(&self, name: &str) -> Result<nexus_kernel::Timestamp> {
         self.find_branch(name).map(|(.., base)| base.created)
     }
 
     /// Durably changes the marks of jobs in a zone.
-    #[doc(hidden)]
     pub fn change_marks(&self, zone: nexus_kernel::ZoneIndex, op: HistoryOp) -> KernelResult<()> {
         let timeline = self.catalog.timeline_of(FileId::new(zone, nexus_kernel::Ino::ROOT));
         let timeline = timeline.map_err(|_| KernelError::Stale)?;
@@ -314,7 +310,6 @@ impl SnapshotManager {
     }
 
     /// Returns the directory that a branch merges into, unless that has been deleted or its zone is not open.
-    #[doc(hidden)]
     pub fn branch_directory(&self, name: &str) -> Result<Option<FileId>> {
         let info = self.branch_info(self.record_named(name)?);
         Ok(info.map_err(|error| self.catalog.error("find the branch", error))?.parent.and_then(|parent| parent.dir))

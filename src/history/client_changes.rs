@@ -335,7 +335,6 @@ impl Notes<'_> {
 
     /// Follows a session that shows the directory `root`, if that is in a branch. The open files of a session
     /// with a `principal` do not keep that one from merging.
-    #[doc(hidden)]
     pub fn client_session(&self, root: FileId, client: Option<u128>, principal: Option<&str>) -> Option<ClientSession> {
         let branch = self.0.catalog.timeline_of(root).ok()?.branch?.0.id;
         let clients = self.0.catalog.clients_of(branch);
@@ -348,13 +347,11 @@ impl Notes<'_> {
     }
 
     /// Whether a branch is incomplete because files were open when a client's session was lost.
-    #[doc(hidden)]
     pub fn has_abandoned_files(&self, name: &str) -> bool {
         self.0.record_named(name).is_ok_and(|record| self.0.catalog.abandoned_files(record.id).is_some())
     }
 
     /// Names those of a branch's changes that may be half written.
-    #[doc(hidden)]
     pub fn open_files_warning(&self, name: &str, changes: &[PathChange]) -> Vec<TypedNote> {
         let Ok((branch, ..)) = self.0.find_branch(name) else { return Vec::new() };
         half_written::warnings(&self.0.catalog, &branch, changes)

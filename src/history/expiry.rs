@@ -43,7 +43,6 @@ impl Notes<'_> {
     }
 
     /// When the branch with this id will be removed, in seconds since 1970, if it has expired.
-    #[doc(hidden)]
     pub fn kept_until(&self, id: u64) -> Option<i64> {
         let dir = self.0.catalog.notes_dir(BranchId(id));
         let expired = expiry(&dir).filter(|expires| *expires <= self.now_sec())?;
@@ -53,7 +52,6 @@ impl Notes<'_> {
     }
 
     /// What the clients of the branch with this id are told if it has expired, or is about to.
-    #[doc(hidden)]
     pub fn expiry_warning(&self, id: u64) -> Option<String> {
         let expires = self.branch_expiry(id)?;
         let left_sec = expires.saturating_sub(self.now_sec());

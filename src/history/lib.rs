@@ -26,7 +26,6 @@ pub mod offline;
 mod quotas;
 mod renewals;
 mod retention;
-#[doc(hidden)]
 pub mod rules;
 mod schedules;
 mod space;
@@ -36,18 +35,15 @@ pub mod zone_quotas;
 
 pub use branch_notes::{BranchNotes, Notes};
 pub use branches::OpenBranch;
-#[doc(hidden)]
 pub use changes::plain;
 pub use changes::{
     BranchCommits, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile,
     MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, MergeRights, Omission, PathChange, PathFilter,
     RestorePreview, RestoreReport, RunDetails, Side, Touched, UndoReport, UndoRequest, UnmergedWork, merge_text,
 };
-#[doc(hidden)]
 pub use changes::{NoteKind, RevertOptions, TypedNote, release_free_memory};
 #[cfg(feature = "cluster")]
 pub use changes::{WHOLE_ZONE, is_program};
-#[doc(hidden)]
 pub use client_changes::{ClientChanges, ClientSession};
 pub use engine_parts::{DataDirectory, EngineParts};
 pub use manager::SnapshotManager;

@@ -28,17 +28,13 @@ const PARENT_MODE: u32 = 0o700;
 /// Takes, lists and removes snapshots and branches, and compares, merges and restores them.
 pub struct SnapshotManager {
     worker: Mutex<Option<Worker>>,
-    #[doc(hidden)]
     pub merge_guard: OnceLock<Weak<dyn MergeGuard>>,
-    #[doc(hidden)]
     pub grant_keeper: OnceLock<Weak<dyn GrantKeeper>>,
-    #[doc(hidden)]
     pub catalog: Arc<Catalog>,
     is_stopped: AtomicBool,
 }
 
 impl SnapshotManager {
-    #[doc(hidden)]
     pub fn new(catalog: Arc<Catalog>) -> SnapshotManager {
         SnapshotManager {
             worker: Mutex::new(None),
@@ -50,7 +46,6 @@ impl SnapshotManager {
     }
 
     /// Starts the thread that takes and expires automatic snapshots, and frees what no snapshot needs.
-    #[doc(hidden)]
     pub fn start(&self) -> Result<()> {
         let manager = SnapshotManager::new(self.catalog.clone());
         let worker = Worker::spawn_detachable("nexus-snapshots", move |stop| {
@@ -62,7 +57,6 @@ impl SnapshotManager {
     }
 
     /// Stops that thread, and ends every call of [`SnapshotManager::start_journal`] that is building a name index.
-    #[doc(hidden)]
     pub fn stop(&self) {
         self.is_stopped.store(true, Ordering::Relaxed);
         self.worker.lock().take();
@@ -70,7 +64,6 @@ impl SnapshotManager {
 
     /// Starts the change journal of a zone or branch, or sets its capacity. The first call builds the name index, which
     /// takes time proportional to the number of files.
-    #[doc(hidden)]
     pub fn start_journal(&self, zone: ZoneIndex, capacity: u64) -> Result<()> {
         let catalog = &self.catalog;
         catalog.engine.check_writable()?;
@@ -105,13 +98,11 @@ impl SnapshotManager {
     }
 
     /// See [`FrontEnd::covered`].
-    #[doc(hidden)]
     pub fn covered(&self, zone: nexus_kernel::ZoneIndex) -> Vec<FileId> {
         self.catalog.front_end().covered(zone)
     }
 
     /// See [`FrontEnd::writable_buckets`].
-    #[doc(hidden)]
     pub fn writable_buckets(&self) -> Vec<FileId> {
         self.catalog.front_end().writable_buckets()
     }
@@ -146,7 +137,6 @@ impl SnapshotManager {
 
     /// Durably takes the snapshot at the start of a run's step, unless the zone has `max_snapshots`, and returns its name.
     /// Lists leave it out, like those that keep versions. The zone must keep such for the run.
-    #[doc(hidden)]
     pub fn create_for_step(&self, dir: FileId, keep: Duration, max_snapshots: u32) -> Result<String> {
         let catalog = &self.catalog;
         let _exclusive = catalog.begin_snapshot(dir)?;
@@ -166,7 +156,6 @@ impl SnapshotManager {
     }
 
     /// Keeps the snapshot of a run, and the versions since, until `expires`. One that is gone is no error.
-    #[doc(hidden)]
     pub fn renew(&self, zone: ZoneIndex, name: &str, expires: Timestamp) -> Result<()> {
         let timeline = self.catalog.timeline_of(FileId::new(zone, Ino::ROOT))?;
         let failed = |error| self.catalog.error("renew the snapshot", error);
@@ -177,7 +166,6 @@ impl SnapshotManager {
     }
 
     /// Makes a zone keep the version of each file in the directory of a run's snapshot when it changes hands.
-    #[doc(hidden)]
     pub fn keep_versions(&self, run: &Selector) -> Result<()> {
         let (timeline, snapshot) = self.catalog.find_snapshot(run)?;
         let proposed = timeline.zone.propose(&JournalOp::KeepVersions { run: snapshot.point.id }.into());
@@ -199,13 +187,11 @@ impl SnapshotManager {
     }
 
     /// Lists the snapshots of one zone or branch, which leaves other zones idle, or else of all.
-    #[doc(hidden)]
     pub fn list_in(&self, zone: Option<ZoneIndex>, with_space: bool) -> Result<Vec<SnapshotInfo>> {
         self.list_with(zone, with_space.then_some(Freshness::Current))
     }
 
     /// Like [`SnapshotManager::list_in`] with sizes. Those of a large history come from its last measurement.
-    #[doc(hidden)]
     pub fn list_with_recent_space(&self, zone: Option<ZoneIndex>) -> Result<Vec<SnapshotInfo>> {
         self.list_with(zone, Some(Freshness::Recent))
     }
@@ -233,7 +219,6 @@ impl SnapshotManager {
     }
 
     /// Returns the directories of the snapshots with a name, without reading the others.
-    #[doc(hidden)]
     pub fn places_of(&self, name: &str) -> Result<Vec<Place>> {
         self.catalog.zones().iter().for_each(Timeline::catch_up);
         let mut places = Vec::new();
@@ -250,7 +235,6 @@ impl SnapshotManager {
     }
 
     /// Like [`SnapshotManager::space`], but the sizes of a large history come from its last measurement.
-    #[doc(hidden)]
     pub fn recent_space(&self, timeout: Duration) -> Result<SnapshotSpace> {
         self.space_with(timeout, Freshness::Recent)
     }
@@ -373,7 +357,6 @@ impl SnapshotManager {
     }
 
     /// Adds a schedule to those of a directory, or replaces the added one with the same interval.
-    #[doc(hidden)]
     pub fn add_schedule(&self, dir: FileId, schedule: Schedule) -> Result<()> {
         let catalog = &self.catalog;
         let exclusive = catalog.begin_snapshot(dir)?;
@@ -420,7 +403,6 @@ impl SnapshotManager {
     }
 
     /// Lists the schedules without asking other members for their latest changes, so idle zones stay idle.
-    #[doc(hidden)]
     pub fn known_schedules(&self) -> Result<Vec<(Place, Schedule)>> {
         let mut found = Vec::new();
         let failed = |error| self.catalog.error("list the schedules", error);

@@ -47,7 +47,6 @@ pub struct QuotaManager<'a> {
 }
 
 impl<'a> QuotaManager<'a> {
-    #[doc(hidden)]
     pub fn new(catalog: &'a Catalog) -> QuotaManager<'a> {
         QuotaManager { catalog }
     }

@@ -79,7 +79,6 @@ pub struct SnapshotSpace {
     pub is_partial: bool,
     /// By how much the zones' content counters are too high, because they count bytes again for snapshots and branches.
     /// It is a lower bound if time ran out.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_zero")]
     pub recounted_bytes: u64,
     /// The age of the sizes, if they come from an earlier measurement and the files have changed since.
@@ -125,7 +124,6 @@ pub trait FrontEnd: Send + Sync {
     }
 
     /// Returns the files of a branch that are open for writing in its mounts and runs.
-    #[doc(hidden)]
     fn written_files(&self, branch: ZoneIndex) -> Vec<FileId> {
         let _ = branch;
         Vec::new()

@@ -4,7 +4,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-
 /// Declares a newtype over an unsigned integer.
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($int:ty)) => {
@@ -101,14 +100,12 @@ impl BlobId {
 
     /// Returns the ids of the objects in a zone's store, which counts as the writer `writer`. They lie in the upper half
     /// of the last store's counter, which no node reaches.
-    #[doc(hidden)]
     pub fn zone_objects(writer: u32) -> std::ops::Range<BlobId> {
         let first = BlobId::in_store(writer, StoreId::MAX, 1 << (Self::COUNTER_BITS - 1));
         first..BlobId::in_store(writer, StoreId::MAX, u64::MAX)
     }
 
     /// Returns whether the blob is an object in a zone's store, and so belongs to no node.
-    #[doc(hidden)]
     pub fn is_zone_object(self) -> bool {
         BlobId::zone_objects(self.origin().0).contains(&self)
     }

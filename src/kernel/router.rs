@@ -27,7 +27,6 @@ pub enum View {
 }
 
 /// What identifies a view in every process, unlike its index.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ViewIdentity {
     /// Differs between any two views.
@@ -189,7 +188,6 @@ impl VfsRouter {
     }
 
     /// Returns the identity of the view that has an index, or had it last.
-    #[doc(hidden)]
     pub fn view_identity(&self, index: ZoneIndex) -> Option<ViewIdentity> {
         if self.is_view(index) { self.views.read().identities.get(&index.0).copied() } else { None }
     }

@@ -33,7 +33,6 @@ struct Loaded {
 
 /// The certificate that is being presented. Times are in seconds since 1970.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct CertificateStatus {
     pub not_before: i64,
     pub not_after: i64,

@@ -10,7 +10,6 @@ pub mod tls;
 mod wire;
 mod workspace;
 
-#[doc(hidden)]
 pub use client::warnings::{report_warning, set_warning_listener};
 pub use client::{
     CacheOptions, ClientState, ConnectError, ConnectErrorKind, ConnectOptions, DelegationStatus, Endpoint, RemoteFs,
@@ -20,7 +19,6 @@ pub use server::{
     Backend, ClientInfo, Delegator, Export, FileRights, Fork, Limits, Login, Refusal, SavedSession, Server,
     ServerStats, WorkspaceExport, WorkspaceRequest,
 };
-#[doc(hidden)]
 pub use server::{ClientCache, Observer, fuzz};
 pub use workspace::Workspace;
 

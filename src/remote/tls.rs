@@ -18,7 +18,6 @@ use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
 
-#[doc(hidden)]
 pub use crate::certificate::CertificateStatus;
 use crate::certificate::{Certificate, provider, read_certificates};
 
@@ -71,7 +70,6 @@ impl Identity {
     }
 
     /// Reads the files of the real certificate again, if there is one, and describes it.
-    #[doc(hidden)]
     pub fn certificate_status(&self) -> Option<CertificateStatus> {
         self.real.as_ref().map(|real| real.status())
     }

@@ -14,7 +14,6 @@ pub struct Replacement {
 
 /// The zone whose backup another was restored from. It is a `sys` record of the restored zone.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
-#[doc(hidden)]
 pub struct ZoneOrigin {
     pub zone: [u8; 16],
     /// The files with lower numbers are the same in both.

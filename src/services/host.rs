@@ -27,7 +27,6 @@ pub trait Host: Send + Sync {
     /// The file system.
     fn fs(&self) -> &Arc<NexusFs>;
     /// The source of wall time. It must be the clock of the zones, since the services compare it with their timestamps.
-    #[doc(hidden)]
     fn clock(&self) -> &dyn Clock {
         &SystemClock
     }
@@ -38,12 +37,10 @@ pub trait Host: Send + Sync {
     /// The cache store.
     fn cache(&self) -> Arc<dyn CacheStore>;
     /// Whether the record store and the cache store are both servers, so that nodes can share cached records.
-    #[doc(hidden)]
     fn shares_cache(&self) -> bool {
         false
     }
     /// The directory for the services' own files, if they can have any.
-    #[doc(hidden)]
     fn state_dir(&self) -> Option<PathBuf> {
         None
     }
@@ -75,12 +72,10 @@ pub trait Host: Send + Sync {
         BTreeSet::new()
     }
     /// The members of a replicated zone, without its witnesses.
-    #[doc(hidden)]
     fn zone_members(&self, _zone: ZoneIndex) -> Vec<ZoneMember> {
         Vec::new()
     }
     /// The name of the member that has made an entry of a replicated zone's journal, if it is known.
-    #[doc(hidden)]
     fn journal_member(&self, _state: &dyn MetaRead, _entry: u64) -> nexus_kernel::Result<Option<String>> {
         Ok(None)
     }
@@ -102,7 +97,6 @@ pub trait Host: Send + Sync {
         Err(refused!(Unsupported, "this host keeps no versions"))
     }
     /// Keeps a run's snapshot, if it still exists, until this time in seconds since 1970.
-    #[doc(hidden)]
     fn renew_snapshot(&self, _zone: ZoneIndex, _snapshot: &str, _expires_sec: i64) -> Result<()> {
         Err(refused!(Unsupported, "this host renews no snapshots"))
     }
@@ -118,12 +112,10 @@ pub trait Host: Send + Sync {
         }))
     }
     /// Undoes a part of a run, and where that conflicts with the changes of others, takes what the run found.
-    #[doc(hidden)]
     fn force_undo_run(&self, _request: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
         Err(refused!(Unsupported, "this host cannot force an undo"))
     }
     /// Takes back a part of a run in one zone. `pick` gets paths from the zone's root.
-    #[doc(hidden)]
     fn revert(
         &self,
         _request: &RunUndoRequest<'_>,
@@ -176,7 +168,6 @@ pub trait Host: Send + Sync {
 }
 
 /// A member of a replicated zone.
-#[doc(hidden)]
 pub struct ZoneMember {
     pub name: String,
     /// Whether it is this node.
@@ -279,7 +270,6 @@ impl MountMap {
     }
 
     /// Adds the mounts of the server whose client the caller is.
-    #[doc(hidden)]
     pub fn on_server(self, own: MountMap) -> MountMap {
         MountMap { of_server: Some(Box::new(own)), ..self }
     }
@@ -289,7 +279,6 @@ impl MountMap {
         MountMap::new([("/".into(), PathBuf::new())])
     }
 
-    #[doc(hidden)]
     pub fn to_volume(&self, path: &Path) -> Result<PathBuf> {
         let inside = self.mounts.iter().filter_map(|(point, dir)| Some((dir, path.strip_prefix(point).ok()?)));
         match inside.min_by_key(|(_, rest)| rest.as_os_str().len()) {
@@ -301,7 +290,6 @@ impl MountMap {
         }
     }
 
-    #[doc(hidden)]
     pub fn show(&self, path: &Path) -> RawPath {
         let mut below = self.mounts.iter().filter_map(|(point, dir)| Some((point, path.strip_prefix(dir).ok()?)));
         RawPath(below.next().map_or_else(|| path.to_owned(), |(point, rest)| point.iter().chain(rest).collect()))

@@ -1,7 +1,6 @@
 //! Services: optional components that are loaded and unloaded while a volume is open. They depend only on the kernel
 //! crate, never on a particular driver or kind of zone. docs/internals/services.md explains the built-in ones.
 
-#[doc(hidden)]
 pub mod git_syntax;
 mod grant_keeper;
 mod merge_guard;
@@ -11,7 +10,6 @@ mod stack;
 mod undo_types;
 mod usage_log;
 
-#[doc(hidden)]
 pub use grant_keeper::ZoneOrigin;
 pub use grant_keeper::{GrantKeeper, Replacement};
 pub use merge_guard::{Approval, ChangedPath, MergeGuard, PendingMerge};
@@ -64,11 +62,9 @@ mod scheduler;
 #[cfg(feature = "builtin")]
 mod search;
 #[cfg(feature = "builtin")]
-#[doc(hidden)]
 pub mod secrets;
 #[cfg(feature = "builtin")]
 mod skills;
-#[doc(hidden)]
 #[allow(missing_docs, reason = "shared only within the workspace")]
 pub mod steps;
 #[cfg(feature = "builtin")]
@@ -82,9 +78,8 @@ mod triggers;
 #[cfg(feature = "builtin")]
 mod util;
 
-/// What the layer for held changes needs. Not a stable API.
+/// What the layer for held changes needs.
 #[cfg(feature = "builtin")]
-#[doc(hidden)]
 pub mod holding {
     pub use crate::agents::git_config;
     pub use crate::namespaces::git_guard::GitPlace;
@@ -119,5 +114,4 @@ pub use {
     tracked::{HostEntry, HostFile, Tracked, TrackedFiles},
 };
 #[cfg(feature = "builtin")]
-#[doc(hidden)]
 pub use {clock::time_text, host::ZoneMember};

@@ -13,7 +13,6 @@ use nexus_kernel::{FileId, FileSystem, RequestContext, Result, Timestamp, ZoneIn
 const CTX: &RequestContext = &RequestContext::ROOT;
 
 /// A file of the host, whichever name leads to it.
-#[doc(hidden)]
 pub struct HostFile {
     /// A hash that its hard links share.
     pub identity: u64,
@@ -22,7 +21,6 @@ pub struct HostFile {
 }
 
 /// An entry of a directory of the host.
-#[doc(hidden)]
 pub struct HostEntry {
     /// Its name in that directory.
     pub name: Bytes,
@@ -41,32 +39,26 @@ pub trait TrackedFiles: FileSystem {
     /// A number that changes whenever the path of a directory may have.
     fn layout(&self) -> u64;
     /// Whether a file has this name and no other. A view keeps its decisions only about such files.
-    #[doc(hidden)]
     fn is_only_name(&self, _file: FileId, _dir: FileId, _name: &[u8]) -> bool {
         false
     }
     /// Whether a lookup has found a name absent, and an invalidation will follow if it appears.
-    #[doc(hidden)]
     fn reports_creation(&self, _dir: FileId, _name: &[u8]) -> bool {
         false
     }
     /// The id by which rules know a file. In a branch, a directory gets another id when the host renames it.
-    #[doc(hidden)]
     fn original_id(&self, file: FileId) -> FileId {
         file
     }
     /// The host's file behind an id, if it has hard links that [`TrackedFiles::names`] lacks.
-    #[doc(hidden)]
     fn with_unknown_names(&self, _file: FileId) -> Option<HostFile> {
         None
     }
     /// Up to `limit` of the subdirectories and wanted files at a path of the host. None gets an id or a watch.
-    #[doc(hidden)]
     fn host_entries(&self, _dir: &[u8], _is_wanted: &mut dyn FnMut(&[u8]) -> bool, _limit: usize) -> Vec<HostEntry> {
         Vec::new()
     }
     /// The paths of the working trees below the top directory, as far as a short search finds them.
-    #[doc(hidden)]
     fn nested_work_trees(&self) -> Vec<Vec<u8>> {
         Vec::new()
     }
@@ -84,7 +76,6 @@ pub struct Tracked {
     files: Arc<dyn TrackedFiles>,
     pub(crate) repository: Option<Arc<LinkedRepository>>,
     /// Whether opens for reading are logged.
-    #[doc(hidden)]
     pub logs_reads: bool,
 }
 
@@ -125,7 +116,6 @@ impl Tracked {
     }
 
     /// Says that the files of `tracked_dir` have the host's git directory `on_host` at the relative path `inner`.
-    #[doc(hidden)]
     pub fn link_repository(&mut self, tracked_dir: &Path, inner: &Path, on_host: &Path) {
         self.repository = Some(Arc::new(LinkedRepository {
             tracked_dir: tracked_dir.to_owned(),

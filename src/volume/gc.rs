@@ -103,7 +103,6 @@ impl GarbageCollector {
     }
 
     /// Estimates the deleted content in the volume's stores, apart from the objects that backups have retired.
-    #[doc(hidden)]
     pub fn dead_bytes_in_stores(&self) -> Result<u64> {
         let recorded = self.engine.reclaimer(self.config()).dead_remote_bytes();
         let recorded = recorded.map_err(|error| self.engine.error("look for garbage in", error))?;

@@ -206,7 +206,6 @@ pub struct Condition {
     /// What is wrong, and what to do about it.
     pub message: String,
     /// With `disk_full`: the volume was opened read-only, and stays so until it is mounted again.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opened_read_only: bool,
 }
@@ -229,7 +228,6 @@ impl Condition {
     }
 
     /// A file in the data directory cannot be read. `error` names it, and `effect` says why that matters.
-    #[doc(hidden)]
     pub fn unreadable(error: &dyn fmt::Display, effect: &str) -> Condition {
         Condition::new(ConditionKind::DiskError, format!("{error}; {effect}"))
     }

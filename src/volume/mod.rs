@@ -150,7 +150,6 @@ impl Volume {
     }
 
     /// The backup that this volume shows, if it was mounted with `--from`.
-    #[doc(hidden)]
     pub fn shown_backup(&self) -> Option<&ShownBackup> {
         self.view.as_ref().map(|view| &view.record.shown)
     }
@@ -202,7 +201,6 @@ impl Volume {
 
     /// Ends the periodic backups with one that has all content, before [`close`](Self::close) on a machine whose disk may
     /// be discarded.
-    #[doc(hidden)]
     pub fn finish_backups(&self, timeout: std::time::Duration) -> Result<()> {
         std::thread::scope(|scope| {
             scope.spawn(|| {

@@ -62,7 +62,6 @@ impl Preassigned {
 }
 
 /// Is asked before the files of a branch change, whoever changes them.
-#[doc(hidden)]
 pub trait ChangeGuard: Send + Sync {
     /// Whether a change of this thread needs [`ChangeGuard::admit`]. It must be cheap.
     fn applies(&self) -> bool;
@@ -160,7 +159,6 @@ impl BranchZone {
     }
 
     /// Sets the guard of its changes, unless it has one.
-    #[doc(hidden)]
     pub fn set_guard(&self, guard: Box<dyn ChangeGuard>) {
         let _ = self.guard.set(guard);
     }

@@ -26,14 +26,11 @@ mod testing;
 mod tiny_sizes;
 mod wal;
 
-#[doc(hidden)]
 pub use crate::branch::ChangeGuard;
 pub use crate::branch::{BranchCache, BranchZone, Preassigned, overlay_inodes};
 pub use crate::digest::digest;
 pub use crate::export::{ExportError, Pair, export};
-#[doc(hidden)]
 pub use crate::local::FrozenSubtree;
 pub use crate::local::{Access, Background, LocalZone, NewZone, Subtree, ZoneConfig, ZoneParts};
-#[doc(hidden)]
 pub use crate::tiny_sizes::or_tiny;
 pub use crate::wal::{Preallocate, SpaceClass, Truncation, Wal, WalConfig, WalStats};

@@ -29,7 +29,6 @@ pub fn main(new_sandbox: NewSandbox) -> ExitCode {
 }
 
 /// Runs as the child, with the sandbox that the command starts from. An error in its place goes to the parent.
-#[doc(hidden)]
 pub fn run_in(baseline: fn() -> CodedResult<Sandbox>) -> ExitCode {
     serve_parent(|command| Ok(Sandbox { command, ..baseline()? }))
 }

@@ -8,7 +8,6 @@
 pub mod child;
 mod containment;
 mod process;
-#[doc(hidden)]
 pub mod secrets;
 
 use std::fs::{self, OpenOptions};

@@ -105,21 +105,18 @@ pub struct MountOptions {
     /// `zone_timeout=SECONDS`: how long a change in a zone waits for a quorum.
     pub zone_timeout: Option<Duration>,
     /// `zone_outage=wait|fail`: `true` if a change fails at once while a quorum is known to be out of reach.
-    #[doc(hidden)]
     pub zone_outage_fails: Option<bool>,
     /// `zone_errno=EIO|EROFS`: the error after that timeout; `true` for EROFS.
     pub zone_read_only: Option<bool>,
     /// `zone_commit=sync|async`: `true` if a change may be acknowledged before it is replicated.
     pub zone_async: Option<bool>,
     /// `zone_commit=close`: `true` if the changes to an open file commit when it is closed.
-    #[doc(hidden)]
     pub zone_close: Option<bool>,
     /// `backlog=SIZE`: the limit on content that waits to be uploaded to remote stores, in bytes.
     pub backlog_bytes: Option<u64>,
     /// `full=enospc|wait`: what a write does when there is no space for it.
     pub when_full: Option<WhenFull>,
     /// `hard`, `soft`: whether reads and syncs wait while a store is unavailable.
-    #[doc(hidden)]
     pub hard: Option<bool>,
     /// `verify`, `noverify`: whether reads of local content outside zones are verified.
     pub verify: Option<bool>,
@@ -348,7 +345,6 @@ impl MountOptions {
     }
 
     /// How content is verified: `base`, overridden by `verify` and the options of the scrub.
-    #[doc(hidden)]
     pub fn verify_policy(&self, base: VerifyPolicy) -> VerifyPolicy {
         let mut policy = base;
         policy.verify_reads = self.verify.unwrap_or(base.verify_reads);

@@ -34,7 +34,6 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
 
 /// Runs a client daemon that never unmounts, so that no program can write into the directory below its mount. The
 /// process must exit afterwards. Each member of `group` is the apparent owner of the files.
-#[doc(hidden)]
 pub fn run_leaving_mount(plan: &Plan, group: Option<u32>, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
     mount_and_serve(plan, AtExit::LeaveMount, group, ready)
 }

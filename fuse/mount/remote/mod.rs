@@ -19,7 +19,6 @@ use nexus_remote::DelegationStatus;
 use serde::{Deserialize, Serialize};
 
 use crate::mounting::table::{self, Entry};
-#[doc(hidden)]
 pub use daemon::run_leaving_mount;
 pub use daemon::{run, take_over};
 pub use launch::{command, supervise};
@@ -113,7 +112,6 @@ impl RemoteMount {
     }
 
     /// What the server wants the user to know, such as that the branch is about to expire.
-    #[doc(hidden)]
     pub fn warning(&self) -> Option<String> {
         self.ask(relay::INFO_REQUEST, |line, _| Ok(serde_json::from_slice::<relay::InfoReply>(line)?)).ok()?.warning
     }
@@ -124,7 +122,6 @@ impl RemoteMount {
     }
 
     /// Waits until the server has all changes. After a timeout, the client daemon goes on sending them.
-    #[doc(hidden)]
     pub fn send_changes(&self) -> CodedResult<()> {
         self.ask(relay::SEND_REQUEST, |line, _| Ok(serde_json::from_slice::<CodedResult<()>>(line)?))?
     }
@@ -145,7 +142,6 @@ impl RemoteMount {
     }
 
     /// The path of the client daemon's control socket.
-    #[doc(hidden)]
     pub fn socket(&self) -> CodedResult<PathBuf> {
         let owner = format!("user_id={}", rustix::process::geteuid().as_raw());
         match self.entry.super_options.split(',').any(|word| word == owner) {

@@ -10,7 +10,6 @@ use super::scope;
 const PREFIX: &str = "nexus-daemon-";
 
 /// Moves a process to a scope of its own, if systemd manages this machine.
-#[doc(hidden)]
 pub fn move_to_own_unit(process: u32) -> io::Result<()> {
     if !is_under_systemd() {
         return Ok(());
@@ -25,7 +24,6 @@ pub fn move_to_own_unit(process: u32) -> io::Result<()> {
 }
 
 /// A warning if stopping another unit than the caller's would end a daemon.
-#[doc(hidden)]
 pub fn warning_about_unit(daemon: u32) -> Option<String> {
     if !is_under_systemd() {
         return None;

@@ -3,7 +3,6 @@
 mod clients;
 mod mark;
 mod process;
-#[doc(hidden)]
 pub mod replay;
 pub mod restart;
 

@@ -107,7 +107,6 @@ impl Branch {
     }
 
     /// Creates a branch of `dir` in the empty directory `home`, with a copy of all that git does not ignore.
-    #[doc(hidden)]
     pub fn create_frozen(dir: &Path, home: &Path) -> Result<()> {
         let frozen = home.canonicalize().or_error()?.join(lower::FROZEN);
         std::fs::DirBuilder::new().mode(0o700).create(&frozen).or_error()?;

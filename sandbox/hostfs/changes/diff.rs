@@ -60,15 +60,12 @@ pub struct Diff {
     /// What else the user should know.
     pub notes: Vec<String>,
     /// The host's path of the linked git directory, for [`shown_path`].
-    #[doc(hidden)]
     pub repository: Option<PathBuf>,
     /// The changed files that were left out and that their owner may run.
-    #[doc(hidden)]
     pub runnable: Runnable,
 }
 
 impl Change {
-    #[doc(hidden)]
     pub fn new(path: &[u8], old: Option<File>, new: Option<File>) -> Change {
         Change {
             path: path.to_vec(),
@@ -112,7 +109,6 @@ impl Change {
     }
 
     /// Has a patch show it also if it is in `.git`, as a comment.
-    #[doc(hidden)]
     pub fn for_review(self) -> Change {
         let is_for_review = names(&self.path).any(|name| name == b".git");
         Change { is_for_review, ..self }
@@ -157,7 +153,6 @@ impl Change {
     }
 
     /// The old and the new text, if both sides are text.
-    #[doc(hidden)]
     pub fn whole_texts(&self) -> Option<[Vec<u8>; 2]> {
         let [old, _] = Change::new(&self.path, self.old.clone(), None).texts();
         let [_, new] = Change::new(&self.path, None, self.new.clone()).texts();
@@ -242,7 +237,6 @@ impl Diff {
     }
 
     /// What a part of a run has done, without what others did in between.
-    #[doc(hidden)]
     pub fn of_span(run: &Recorder, span: Span, filter: &Filter) -> Result<Diff> {
         let _access = OwnerAccess::begin();
         let mut recording = run.lock();

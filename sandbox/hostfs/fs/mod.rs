@@ -117,7 +117,6 @@ impl HostFs {
     }
 
     /// Serves a tree of which nothing is cached.
-    #[doc(hidden)]
     pub fn unwatched(recorder: Arc<Recorder>) -> Result<Arc<HostFs>> {
         HostFs::with_watch(recorder, None)
     }
@@ -155,36 +154,30 @@ impl HostFs {
     }
 
     /// Sets who is told what the host has done to each name, after the invalidations.
-    #[doc(hidden)]
     pub fn set_edit_listener(&self, listener: impl Fn(Edit) + Send + Sync + 'static) {
         let _ = self.edit_listener.set(Box::new(listener));
     }
 
     /// Sets how the front end is made to write back what programs have stored through shared mappings.
-    #[doc(hidden)]
     pub fn set_write_back(&self, write_back: impl Fn() -> Result<()> + Send + Sync + 'static) {
         let _ = self.write_back.set(Box::new(write_back));
     }
 
     /// Returns once the stores through shared mappings have reached the recorder, which the caller must not have locked.
-    #[doc(hidden)]
     pub fn write_back(&self) -> Result<()> {
         self.write_back.get().map_or(Ok(()), |write_back| write_back())
     }
 
     /// Lets build directories be admitted from now on. Only the first call counts.
-    #[doc(hidden)]
     pub fn enable_plain_builds(&self, builds: PlainBuilds) {
         let _ = self.plain_builds.set(builds);
     }
 
-    #[doc(hidden)]
     pub fn plain_builds(&self) -> Option<&PlainBuilds> {
         self.plain_builds.get()
     }
 
     /// Admits a build directory, which the run may then use directly.
-    #[doc(hidden)]
     pub fn admit(&self, path: &[u8], find_guarded: FindGuarded<'_>) -> std::result::Result<FileNumber, Refusal> {
         let builds = self.plain_builds.get().ok_or(Error::Invalid)?;
         let paths = self.paths.write();
@@ -199,13 +192,11 @@ impl HostFs {
     }
 
     /// Whether this is a directory itself, not a branch, on a file system that reports its changes.
-    #[doc(hidden)]
     pub fn is_watched_in_place(&self) -> bool {
         self.watch.is_some() && self.tree().branch.is_none()
     }
 
     /// Reports the changes that the host has made so far, without the watch's delay.
-    #[doc(hidden)]
     pub fn report_changes(&self) {
         if let Some(watch) = &self.watch {
             watch.report_waiting(self);

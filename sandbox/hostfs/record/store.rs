@@ -34,17 +34,14 @@ pub trait Budget: Send + Sync {
     /// Accounts for content that has been removed.
     fn give_back(&self, bytes: u64);
     /// Accounts for more saved content only if no run has to expire for that.
-    #[doc(hidden)]
     fn take_spare(&self, bytes: u64) -> bool {
         self.take(bytes)
     }
     /// Accounts for a copy of a superseded version, if nothing has to go for that. Such copies go first when room is needed.
-    #[doc(hidden)]
     fn take_for_superseded(&self, _bytes: u64) -> bool {
         false
     }
     /// The size beyond which one store takes no copies that it can do without.
-    #[doc(hidden)]
     fn share_bytes(&self) -> u64 {
         u64::MAX
     }

@@ -188,7 +188,6 @@ impl Recorder {
     }
 
     /// The number of the last entry of its journal.
-    #[doc(hidden)]
     pub fn position(&self) -> u64 {
         self.lock().record().position()
     }
@@ -200,7 +199,6 @@ impl Recorder {
     }
 
     /// Whether any of its changes has been undone.
-    #[doc(hidden)]
     pub fn has_undone_changes(&self) -> bool {
         !self.lock().record().undone.is_empty()
     }
@@ -212,7 +210,6 @@ impl Recorder {
 
     /// Whether the versions that the run has written exceed a size. They are the most that its checkpoints can cause to be
     /// saved. Build output does not count, since it gives up its room.
-    #[doc(hidden)]
     pub fn has_left_more_than(&self, max_bytes: u64) -> Result<bool> {
         let _access = OwnerAccess::begin();
         let mut recording = self.lock();
@@ -230,7 +227,6 @@ impl Recorder {
     }
 
     /// Whether the run has moved a directory as a whole.
-    #[doc(hidden)]
     pub fn has_moves(&self) -> bool {
         !self.lock().record().moves.is_empty()
     }
@@ -241,7 +237,6 @@ impl Recorder {
     }
 
     /// Says what an undo may not be able to bring back.
-    #[doc(hidden)]
     pub fn notices(&self) -> Vec<String> {
         let recording = self.lock();
         let mut notices = Vec::new();
@@ -260,7 +255,6 @@ impl Recorder {
     }
 
     /// Sets how many entries a renamed directory may have for its files to be saved.
-    #[doc(hidden)]
     pub fn save_moved_directories_up_to(&self, entries: usize) {
         self.state.lock().max_saved_entries = entries;
     }

@@ -79,7 +79,6 @@ impl Interceptor {
     }
 
     /// A trust store for Java with that certificate, `roots`, and those in the stores that it replaces.
-    #[doc(hidden)]
     pub fn java_trust_store(&self, roots: &Roots, replaced: &[Vec<u8>]) -> Vec<u8> {
         let mut all: BTreeSet<_> = roots.0.iter().map(Vec::as_slice).collect();
         all.insert(&self.tls.authority_der);

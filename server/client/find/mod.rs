@@ -432,7 +432,6 @@ fn announced(volume: Volume) -> Volume {
 }
 
 /// The volume of the current directory, unless that is `chosen`.
-#[doc(hidden)]
 pub fn other_around_here(chosen: &Volume) -> Option<Volume> {
     let real = |volume: &Volume| volume.data.as_deref().map(resolve);
     around(&std::env::current_dir().ok()?).filter(|other| real(other) != real(chosen))

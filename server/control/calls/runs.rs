@@ -31,57 +31,38 @@ calls! {
     RunRequest -> RunReply:
     inherited_limits = Inherit { agent: String, owner: Option<String> } -> Vec<Containment>, RunReply::Inherited(it) => it;
     start_numbered_run = Start { run: Box<NewRun> } -> Started;
-    #[doc(hidden)]
     can_link_repository = CanLinkRepository -> (), RunReply::Done => ();
     end_numbered_run = End { number: u64, counts_changes: bool } -> Box<RunStatus>, RunReply::Run(it) => it;
     list_runs = List -> Vec<RunStatus>, RunReply::Runs(it) => it;
     find_runs = Find { runs: RunSelector } -> Vec<RunStatus>, RunReply::Runs(it) => it;
     undo_runs = Undo { runs: RunSelector, since: u32, paths: Vec<PathArgument>, dry_run: bool } -> Undone;
-    #[doc(hidden)]
     force_undo = ForceUndo { runs: RunSelector, since: u32, paths: Vec<PathArgument>, dry_run: bool } -> Undone;
-    #[doc(hidden)]
     list_versions = Versions { runs: RunSelector, path: PathArgument }
         -> Vec<crate::VersionStatus>, RunReply::Versions(it) => it;
-    #[doc(hidden)]
     drop_versions = DropVersions { number: u64 } -> SavedSpace, RunReply::Space(it) => it;
-    #[doc(hidden)]
     held_notices = HeldNotices { number: Option<u64> } -> Vec<String>, RunReply::Notices(it) => it;
-    #[doc(hidden)]
     accept = Accept { by: crate::HeldBy, paths: Vec<crate::RawPath>, decision: crate::Decision, dry_run: bool }
         -> Vec<crate::HeldOutcome>, RunReply::Held(it) => it;
     add_checkpoint = Checkpoint { number: u64 } -> u32, RunReply::Checkpoint(it) => it;
-    #[doc(hidden)]
     add_step = AddStep { number: u64, cause: crate::StepCause, label: String, from_inside: bool }
         -> crate::AddedStep, RunReply::Step(it) => it;
-    #[doc(hidden)]
     take_undos = TakeUndos { number: u64, conversation: String } -> Vec<crate::UndoRecord>, RunReply::Undos(it) => it;
-    #[doc(hidden)]
     take_news = TakeNews { number: u64 } -> crate::StepNews, RunReply::News(it) => it;
-    #[doc(hidden)]
     start_plain_builds = StartPlainBuilds { number: u64, excluded: Vec<crate::RawPath> }
         -> crate::PlainDirectories, RunReply::Plain(it) => it;
-    #[doc(hidden)]
     admit_plain = AdmitPlain { number: u64, path: crate::RawPath } -> crate::PlainDirectories, RunReply::Plain(it) => it;
-    #[doc(hidden)]
     check_pause = CheckPause { number: u64, pause_ms: Option<u64> } -> crate::PauseStatus, RunReply::Pause(it) => it;
-    #[doc(hidden)]
     timeline = Timeline { runs: RunSelector, step: Option<u32> } -> Box<crate::Timeline>, RunReply::Timeline(it) => it;
-    #[doc(hidden)]
     revert = Revert { runs: RunSelector, scope: crate::RevertScope, dry_run: bool } -> Undone;
-    #[doc(hidden)]
     rewind = Rewind { runs: RunSelector, step: u32, dry_run: bool } -> Undone;
-    #[doc(hidden)]
     redo = Redo { runs: RunSelector, dry_run: bool } -> Undone;
     report_connections = Report { number: u64, connections: Vec<Connection>, applied: usize }
         -> Vec<String>, RunReply::Allowed(it) => it;
-    #[doc(hidden)]
     poll_grants = Poll { number: u64, connections: Vec<Connection>, applied: usize, ports: Vec<crate::PortOutcome> }
         -> crate::Granted, RunReply::Granted(it) => it;
     report_own_command = Own { connections: Vec<Connection> } -> Vec<Containment>, RunReply::Inherited(it) => it;
-    #[doc(hidden)]
     find_workspace = FindWorkspace { branch: Option<String>, snapshot: Option<String> }
         -> crate::WorkspaceOrigin, RunReply::Workspace(it) => it;
-    #[doc(hidden)]
     hold = Hold { branch: Option<String>, snapshot: Option<String>, step: crate::HoldStep }
         -> crate::HoldReport, RunReply::Hold(it) => it;
     limit_saved_versions = Limit { limit_bytes: Option<u64> } -> SavedSpace, RunReply::Space(it) => it;

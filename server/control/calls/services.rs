@@ -81,9 +81,7 @@ calls! { ServiceRequest -> Response:
     load_service = Load { name: String } -> Vec<String>, Response::Names(it) => it;
     unload_service = Unload { name: String } -> Vec<String>, Response::Names(it) => it;
     call_service = Call { name: String, command: String } -> String, Response::Text(it) => it;
-    #[doc(hidden)]
     zone_members = ZoneMembers { query: Box<MemberQuery> } -> String, Response::Text(it) => it;
-    #[doc(hidden)]
     review = Review { query: Box<ReviewQuery> } -> String, Response::Text(it) => it;
     who_am_i = WhoAmI -> Identity;
     list_users = ListUsers -> Vec<UserInfo>, Response::Users(it) => it;

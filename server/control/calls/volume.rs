@@ -62,11 +62,8 @@ calls! { Request -> Reply:
 }
 
 calls! { BackupRequest -> Reply:
-    #[doc(hidden)]
     list_backups = List -> Vec<nexus::backup::ListedBackup>, Reply::Backups { backups } => backups;
-    #[doc(hidden)]
     back_up_to = UseStore { name: String } -> Flushed;
-    #[doc(hidden)]
     claim_store = Claim { name: String, force: bool } -> String, Reply::Text { text } => text;
 }
 

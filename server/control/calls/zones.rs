@@ -22,9 +22,7 @@ impl From<ZoneRequest> for Request {
 records! {
     #[derive(Default, serde::Serialize)]
     Reply::Zones { zones: Vec<SharedZoneStatus>, closed: Vec<FailedZoneStatus>, elsewhere: Vec<UnjoinedZone> }
-    #[doc(hidden)]
     Reply::RestoredZone { name: String, id: String, taken: Option<i64>, notes: Vec<String> }
-    #[doc(hidden)]
     Reply::JoinSpace { needed_bytes: u64, room_bytes: u64 }
     Reply::Changes { next: u64, changes: Vec<ZoneChange> }
 }
@@ -42,9 +40,7 @@ calls! { ZoneRequest -> Reply:
     join_by_path = JoinByPath { address: String, names: Vec<String>, inode: u64 }
         -> String, Reply::Text { text } => text;
     join_as_witness = Witness { invite: String } -> String, Reply::Text { text } => text;
-    #[doc(hidden)]
     member_writer = MemberWriter { name: String, member: String } -> u32, Reply::Writer { writer } => writer;
-    #[doc(hidden)]
     nested_memberships = NestedMemberships { name: String, writer: u32 }
         -> Vec<NestedMembership>, Reply::NestedMemberships { zones } => zones;
     create_zone = Create { name: String, owner: (u32, u32) } -> String, Reply::Text { text } => text;
@@ -52,36 +48,22 @@ calls! { ZoneRequest -> Reply:
     destroy_zone = Destroy { name: String, here: bool, user: u32 } -> String, Reply::Text { text } => text;
     recover_zone = Recover { name: String, keep: Vec<String>, yes: bool, user: u32 }
         -> String, Reply::Text { text } => text;
-    #[doc(hidden)]
     lost_files = Lost { name: String, skip: u64 } -> LostFiles, Reply::LostFiles { page } => page;
-    #[doc(hidden)]
     repair_zone = Repair { name: String, yes: bool, user: u32 } -> RepairReport, Reply::ZoneRepair { report } => report;
-    #[doc(hidden)]
     kept_backups = KeptBackups -> Vec<KeptBackup>, Reply::KeptBackups { backups } => backups;
-    #[doc(hidden)]
     restore_zone_backup = RestoreBackup { name: String, inode: u64 } -> RestoredZone;
-    #[doc(hidden)]
     share_with_store = ShareWithStore { share: NewShare, setup: Box<ZoneStoreSetup> }
         -> String, Reply::Text { text } => text;
-    #[doc(hidden)]
     create_zone_with_store = CreateWithStore { name: String, owner: (u32, u32), setup: Box<ZoneStoreSetup> }
         -> String, Reply::Text { text } => text;
-    #[doc(hidden)]
     zone_stores = Stores -> ZoneStoreMap, Reply::ZoneStores { stores } => stores;
-    #[doc(hidden)]
     store_backups = StoreBackups { place: StorePlace } -> Vec<i64>, Reply::StoreBackups { times, .. } => times;
-    #[doc(hidden)]
     judge_store_backups = StoreBackups { place: StorePlace } -> crate::StoreBackupList,
         Reply::StoreBackups { times, flaws } => crate::StoreBackupList { times, flaws };
-    #[doc(hidden)]
     restore_from_store = RestoreFromStore { place: StorePlace, at: Option<i64>, inode: u64 } -> RestoredZone;
-    #[doc(hidden)]
     zone_owner = Owner { name: String } -> Option<Account>, Reply::ZoneOwner { owner } => owner;
-    #[doc(hidden)]
     missing_content = MissingContent { name: String } -> u64, Reply::MissingContent { bytes } => bytes;
-    #[doc(hidden)]
     trim_zone = Trim { name: String } -> u64, Reply::Reclaimed { bytes } => bytes;
-    #[doc(hidden)]
     join_space = JoinSpace { invite: String } -> JoinSpace;
     zone_audit = Audit -> String, Reply::Text { text } => text;
     zone_digest = Digest { name: String } -> String, Reply::Text { text } => text;

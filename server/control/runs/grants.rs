@@ -5,7 +5,6 @@ use std::num::NonZeroU16;
 use serde::{Deserialize, Serialize};
 
 /// A further port.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PortGrant {
@@ -16,7 +15,6 @@ pub enum PortGrant {
 }
 
 /// What a run has made of a [`PortGrant`].
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PortOutcome {
     pub port: PortGrant,
@@ -25,7 +23,6 @@ pub struct PortOutcome {
 }
 
 /// The grants that a daemon has for a run.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Granted {
     /// All hosts since the start.

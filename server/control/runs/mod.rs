@@ -50,10 +50,8 @@ pub enum RunRequest {
     /// Allows further hosts, and returns once the run has applied them.
     Allow { number: u64, hosts: Vec<String> },
     /// Allows or publishes a further port, and returns once the run has done so or has failed to.
-    #[doc(hidden)]
     AllowPort { number: u64, port: PortGrant },
     /// Does what [`RunRequest::Report`] does, and says what has become of granted ports. Returns [`RunReply::Granted`].
-    #[doc(hidden)]
     Poll { number: u64, connections: Vec<Connection>, applied: usize, ports: Vec<PortOutcome> },
     /// Sets, if given, how much the saved versions of tracked directories may take. Returns [`RunReply::Space`].
     Limit { limit_bytes: Option<u64> },
@@ -61,93 +59,65 @@ pub enum RunRequest {
     /// [`RunReply::Inherited`]: the limits of the sender.
     Own { connections: Vec<Connection> },
     /// Returns [`RunReply::Workspace`] to the client of a server. A branch's token needs no name.
-    #[doc(hidden)]
     FindWorkspace { branch: Option<String>, snapshot: Option<String> },
     /// Returns [`RunReply::Hold`] to the client of a server. A branch's token needs no name.
-    #[doc(hidden)]
     Hold { branch: Option<String>, snapshot: Option<String>, step: HoldStep },
     /// Sets how much a branch may grow. `u64::MAX` lifts the limit.
-    #[doc(hidden)]
     LimitBranch { name: String, quota_bytes: u64 },
     /// Undoes some paths, and takes what the runs found where others have changed them too. Returns [`RunReply::Undone`].
-    #[doc(hidden)]
     ForceUndo { runs: RunSelector, since: u32, paths: Vec<PathArgument>, dry_run: bool },
     /// Returns [`RunReply::Versions`], oldest first. There is at least one.
-    #[doc(hidden)]
     Versions { runs: RunSelector, path: PathArgument },
     /// Streams the content of a version, in the parts of a patch.
-    #[doc(hidden)]
     Show { number: u64, path: PathArgument, version: u32 },
     /// Removes the saved versions of a finished run in a tracked directory. Returns [`RunReply::Space`].
-    #[doc(hidden)]
     DropVersions { number: u64 },
     /// Returns [`RunReply::Notices`] about the held changes that a new run does not see. A daemon that knows this request
     /// holds changes.
-    #[doc(hidden)]
     HeldNotices { number: Option<u64> },
     /// Streams held changes, as [`RunRequest::Diff`] does.
-    #[doc(hidden)]
     DiffHeld { by: HeldBy, paths: Vec<RawPath>, detail: DiffDetail },
     /// Applies or drops held changes. Returns [`RunReply::Held`].
-    #[doc(hidden)]
     Accept { by: HeldBy, paths: Vec<RawPath>, decision: Decision, dry_run: bool },
     /// Lifts patterns, and files by their absolute paths, in a run that is in progress.
-    #[doc(hidden)]
     Lift { number: u64, rules: Vec<String> },
     /// Returns [`RunReply::Done`]. A daemon that knows this request takes [`NewRun::repository`].
-    #[doc(hidden)]
     CanLinkRepository,
     /// Begins a step of an active run. Returns [`RunReply::Step`]. Those that its command asks for have limits.
-    #[doc(hidden)]
     AddStep { number: u64, cause: StepCause, label: String, from_inside: bool },
     /// Returns [`RunReply::Undos`]: those that a conversation of a run's agent has not been told of, oldest first.
-    #[doc(hidden)]
     TakeUndos { number: u64, conversation: String },
     /// Returns [`RunReply::News`]: what a run has held or destroyed since the prompt before its last.
-    #[doc(hidden)]
     TakeNews { number: u64 },
     /// Begins `--plain-builds` for a run whose command has not started, and returns [`RunReply::Plain`] for the build
     /// directories that exist. None is ever admitted that is at, above or below one of the `excluded` paths.
-    #[doc(hidden)]
     StartPlainBuilds { number: u64, excluded: Vec<RawPath> },
     /// Returns [`RunReply::Plain`] for a directory that such a run has just made.
-    #[doc(hidden)]
     AdmitPlain { number: u64, path: RawPath },
     /// Begins a step if a run has changed something, and then nothing for this long. Returns [`RunReply::Pause`].
-    #[doc(hidden)]
     CheckPause { number: u64, pause_ms: Option<u64> },
     /// Comes with a descriptor of the sandbox's /proc, in which the daemon finds the program behind each change.
-    #[doc(hidden)]
     SetProcesses { number: u64 },
     /// Returns [`RunReply::Timeline`].
-    #[doc(hidden)]
     Timeline { runs: RunSelector, step: Option<u32> },
     /// Streams what one step has done, as [`RunRequest::Diff`] does.
-    #[doc(hidden)]
     DiffStep { runs: RunSelector, step: u32, selection: PathSelection, detail: DiffDetail },
     /// Streams a [`RunReply::Sides`] for each changed file, and the report of a diff.
-    #[doc(hidden)]
     DiffSides { runs: RunSelector, part: RunPart, selection: PathSelection },
     /// Streams what [`RunRequest::DiffSides`] does, for snapshots or a branch.
-    #[doc(hidden)]
     DiffNamedSides { from: crate::NameRef, to: Option<crate::NameRef>, selection: PathSelection },
     /// Returns [`RunReply::Choices`], and changes nothing.
-    #[doc(hidden)]
     ListChoices { runs: RunSelector, scope: RevertScope },
     /// Takes back a step or some hunks. Returns [`RunReply::Undone`].
-    #[doc(hidden)]
     Revert { runs: RunSelector, scope: RevertScope, dry_run: bool },
     /// Takes back a step and all later ones. Returns [`RunReply::Undone`].
-    #[doc(hidden)]
     Rewind { runs: RunSelector, step: u32, dry_run: bool },
     /// Takes back a run's last undo that is still in effect. Returns [`RunReply::Undone`].
-    #[doc(hidden)]
     Redo { runs: RunSelector, dry_run: bool },
 }
 
 /// Tells which project a branch or snapshot of a server belongs to.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct WorkspaceOrigin {
     pub name: String,
     /// The directory that it was made of, from the volume's root.
@@ -191,7 +161,6 @@ pub struct NewRun {
     /// Its tracked directory. Only a private volume takes one.
     pub project: Option<RawPath>,
     /// The canonical path of a git directory outside that, which is tracked with it.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repository: Option<RawPath>,
     /// The name of its sandbox, if that is detached.
@@ -201,11 +170,9 @@ pub struct NewRun {
     /// Whether it has network rules.
     pub has_network_rules: bool,
     /// Its branch of a tracked directory starts as a copy, and does not show the host's later changes.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub frozen: bool,
     /// Its opens for reading in a tracked directory are not logged.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_read_log: bool,
 }
@@ -223,7 +190,6 @@ pub enum RunSelector {
     /// An agent's last run.
     LastOf(String),
     /// Several runs.
-    #[doc(hidden)]
     Numbers(Vec<u64>),
 }
 
@@ -235,55 +201,30 @@ pub enum RunSelector {
 pub enum RunReply {
     Done,
     Inherited(Vec<Containment>),
-    #[doc(hidden)]
     Workspace(WorkspaceOrigin),
-    #[doc(hidden)]
     Hold(HoldReport),
-    Started {
-        run: Box<RunStatus>,
-        warnings: Vec<String>,
-    },
+    Started { run: Box<RunStatus>, warnings: Vec<String> },
     Run(Box<RunStatus>),
     Runs(Vec<RunStatus>),
-    Undone {
-        runs: Vec<u64>,
-        info: Box<UndoInfo>,
-    },
+    Undone { runs: Vec<u64>, info: Box<UndoInfo> },
     Checkpoint(u32),
     Allowed(Vec<String>),
-    #[doc(hidden)]
     Granted(Granted),
     Space(SavedSpace),
-    #[doc(hidden)]
     Versions(Vec<VersionStatus>),
-    #[doc(hidden)]
     Notices(Vec<String>),
-    #[doc(hidden)]
     Held(Vec<HeldOutcome>),
-    #[doc(hidden)]
     Step(AddedStep),
-    #[doc(hidden)]
     Undos(Vec<UndoRecord>),
-    #[doc(hidden)]
     News(StepNews),
-    #[doc(hidden)]
     Plain(PlainDirectories),
-    #[doc(hidden)]
     Pause(PauseStatus),
-    #[doc(hidden)]
     Timeline(Box<Timeline>),
-    #[doc(hidden)]
     Sides(Box<FileSides>),
-    #[doc(hidden)]
-    Choices {
-        run: u64,
-        choices: Vec<Choice>,
-        info: Box<UndoInfo>,
-    },
+    Choices { run: u64, choices: Vec<Choice>, info: Box<UndoInfo> },
 }
 
 /// A version of a file from the time of a run.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -362,28 +303,22 @@ pub struct RunStatus {
     /// Tells that directory from a later one at its path.
     pub identity: Option<DirectoryIdentity>,
     /// The git directory that is tracked with it, if it is a linked worktree or a submodule.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repository: Option<RawPath>,
     /// Tells that git directory from a later one at its path.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repository_identity: Option<DirectoryIdentity>,
     /// The number that it takes back, if it is an undo.
     pub undoes: Option<u64>,
     /// If it takes back an undo, the last checkpoint that the original run had then.
-    #[doc(hidden)]
     pub after_checkpoint: u32,
     /// It is an undo or merge that was told to win conflicts. It may have the only copy of the user's work, so it does not
     /// expire early.
-    #[doc(hidden)]
     pub is_forced: bool,
     /// It is an undo whose changes the record of the original run has too.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_revert: bool,
     /// The branch whose files it has merged.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub merged_branch: Option<String>,
     /// The branch that it works on.
@@ -403,7 +338,6 @@ pub struct RunStatus {
     /// What it has changed, once that has been counted.
     pub changes: Option<ChangeCounts>,
     /// The part of the ignored changes that is git's.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub git: Option<GitCounts>,
     /// The space that its saved versions take.
@@ -411,19 +345,15 @@ pub struct RunStatus {
     /// The number of changes that failed because the old version could not be saved.
     pub refused: u64,
     /// What its diff has to say about the directories of `--plain-builds`.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub plain_notes: Vec<String>,
     /// The seconds for which it has changed build directories through its view, if that was long enough to notice.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub build_sec: Option<u64>,
     /// The number of paths that it left held.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held: Option<u64>,
     /// What it could not save, which saved versions have made room for its own, and which ignored files need a review.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
 }

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::RawPath;
 
 /// A daemon's decisions on some directories with the names of build directories.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PlainDirectories {
     /// Those that the command may use directly.
@@ -15,7 +14,6 @@ pub struct PlainDirectories {
 }
 
 /// A directory of the host.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlainDirectory {
     pub path: RawPath,

@@ -40,7 +40,6 @@ impl PrivateFolder {
     }
 
     /// The file whose existence says that `--plain-builds` has been suggested for a directory.
-    #[doc(hidden)]
     pub fn suggestion_marker(&self, project: &Path) -> PathBuf {
         self.0.join("suggested").join(PrivateFolder::key(project))
     }

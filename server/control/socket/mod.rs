@@ -3,7 +3,6 @@
 //! A socket address holds only 107 bytes, so the socket is addressed through a
 //! descriptor of its directory, which avoids changing the working directory.
 
-#[doc(hidden)]
 pub mod owners;
 
 use std::fs::{File, Metadata, Permissions};

@@ -116,7 +116,6 @@ impl VolumeServer {
     }
 
     /// The stores of the volume's zones.
-    #[doc(hidden)]
     pub fn zone_stores(&self) -> ZoneStoreMap {
         crate::zones::store::statuses(self.volume())
     }

@@ -32,7 +32,6 @@ const MAX_REPORTED: usize = 1000;
 
 impl Runs {
     /// Gives the view of a run an overlay, if its rules hold anything. `top` is where the run sees the view.
-    #[doc(hidden)]
     pub fn with_overlay(&self, view: View, agent: &str, generation: u64, top: &Path) -> CodedResult<View> {
         let holding = view.holding()?;
         let Some(number) = self.number_of(agent, generation) else { return Ok(view) };
@@ -57,7 +56,6 @@ impl Runs {
     }
 
     /// Sets who is told when a run's overlay changes other than by the run's own calls.
-    #[doc(hidden)]
     pub fn follow_overlay(
         &self,
         agent: &str,
@@ -79,7 +77,6 @@ impl Runs {
     }
 
     /// Whether an id of a view is that of a held file.
-    #[doc(hidden)]
     pub fn is_held_file(file: FileId) -> bool {
         nexus_held::is_held_file(file)
     }
@@ -98,7 +95,6 @@ impl Runs {
     }
 
     /// Applies a run's safe changes, and notes those that stay held. It must come before its view is closed.
-    #[doc(hidden)]
     pub fn finish_overlay(&self, agent: &str, generation: u64) {
         let _ending = self.ending.lock();
         let Some(number) = self.number_of(agent, generation) else { return };

@@ -141,7 +141,6 @@ fn free_bytes(dir: &Path) -> Option<u64> {
 }
 
 /// Frees the reserve of a private volume if its disk is nearly full. It needs no daemon, which may not start otherwise.
-#[doc(hidden)]
 pub fn release_reserve_if_full(data: &Path) {
     if free_bytes(data).is_some_and(|free_bytes| free_bytes < RESERVE_BYTES / 2) {
         let _ = fs::remove_file(data.join(RUNS).join(RESERVE));

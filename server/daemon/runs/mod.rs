@@ -36,11 +36,8 @@ use nexus::state::{Condition, ConditionKind};
 use nexus_control::{PortGrant, PortOutcome, PrivateFolder, RunState, RunStatus};
 use nexus_errors::{CodedResult, error};
 use nexus_held::HeldStore;
-#[doc(hidden)]
 pub use nexus_held::shell_word;
-#[doc(hidden)]
 pub use nexus_history::rules::ignore::is_plain_build_name;
-#[doc(hidden)]
 pub use nexus_hostfs::ChangeClock;
 use nexus_hostfs::{Counted, HostFs, LineCounts, Recorder, WorkAhead};
 use nexus_kernel::{Clock, SystemClock, Timestamp};
@@ -276,7 +273,6 @@ impl Runs {
     }
 
     /// Has the timeline of a run follow the changes in its view.
-    #[doc(hidden)]
     pub fn observe(&self, view: &View, agent: &str, generation: u64) {
         if let Some(Ok(activity)) = self.number_of(agent, generation).map(|number| self.activity(number)) {
             view.observe(activity);
@@ -284,7 +280,6 @@ impl Runs {
     }
 
     /// Records a run's current step for the next daemon, and returns the descriptor of its sandbox's /proc.
-    #[doc(hidden)]
     pub fn hand_over(&self, agent: &str, generation: u64) -> Option<OwnedFd> {
         let number = self.number_of(agent, generation)?;
         self.end_last_step(number).unwrap_or_else(|error| tracing::warn!("{error}"));
@@ -292,7 +287,6 @@ impl Runs {
     }
 
     /// Takes the result of [`Runs::hand_over`]. Without it, the run's supervisor sends the descriptor again.
-    #[doc(hidden)]
     pub fn adopt_processes(&self, agent: &str, generation: u64, processes: Option<OwnedFd>) {
         if let Some(Ok(activity)) = self.number_of(agent, generation).map(|number| self.activity(number)) {
             let _ = activity.set_processes(processes);

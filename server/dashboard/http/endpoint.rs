@@ -63,7 +63,6 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// The metrics of a process without a volume, and the reasons why it is not ready.
-    #[doc(hidden)]
     pub fn new(metrics: CodedResult<String>, obstacles: Vec<&'static str>) -> Snapshot {
         Snapshot { metrics, obstacles }
     }
@@ -74,7 +73,6 @@ impl Snapshot {
     }
 
     /// Takes the metrics and the readiness from a status, and from the stores of its zones.
-    #[doc(hidden)]
     pub fn with_zone_stores(status: &Status, stores: &ZoneStoreMap) -> Snapshot {
         let metrics = Report::of(&[Subject::running(status).with_zone_stores(stores)]).into_text();
         Snapshot { metrics, obstacles: obstacles(&status.health.conditions) }

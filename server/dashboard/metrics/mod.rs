@@ -1,7 +1,6 @@
 //! Turns the status of daemons into metrics, in the Prometheus text format or as JSON.
 
 pub mod catalog;
-#[doc(hidden)]
 pub mod zone_stores;
 
 use std::borrow::Cow;
@@ -36,7 +35,6 @@ impl<'a> Subject<'a> {
     }
 
     /// Adds the stores of the volume's zones.
-    #[doc(hidden)]
     pub fn with_zone_stores(self, stores: &'a ZoneStoreMap) -> Subject<'a> {
         Subject { zone_stores: Some(stores), ..self }
     }

@@ -28,7 +28,6 @@ pub enum SnapshotRequest {
     /// Start or change automatic snapshots of a directory, with bounds on their size and number.
     SetScheduleWithRetention { dir: FileRef, schedule: ScheduleTimes, retention: Retention },
     /// Add a schedule to those of a directory.
-    #[doc(hidden)]
     AddSchedule { dir: FileRef, schedule: ScheduleTimes },
     /// Measure the content that all snapshots hold. Returns [`SnapshotReply::Space`].
     Space,
@@ -38,7 +37,6 @@ pub enum SnapshotRequest {
     /// List the schedules of one directory or of all. Returns [`SnapshotReply::Schedules`].
     Schedules { dir: Option<FileRef> },
     /// List all schedules, without waking zones to learn of other members' latest changes.
-    #[doc(hidden)]
     KnownSchedules,
     /// Create a branch, and mount it if `at` is set. Returns [`SnapshotReply::Branch`].
     CreateBranch {
@@ -371,7 +369,6 @@ pub struct ChangeReport {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// The notes of a diff or merge in a volume, with their kinds. Releases up to 0.4.0 send none.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub typed_notes: Vec<TypedNote>,
     /// The branch's git commits that a merge has left out.

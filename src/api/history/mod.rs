@@ -55,10 +55,8 @@ pub struct Changes {
     /// The snapshot of the state before a merge that has resolved or marked conflicts.
     pub undo: Option<String>,
     /// The warnings of a merge.
-    #[doc(hidden)]
     pub notes: Vec<String>,
     /// The warnings with their kinds. A server of release 0.4.0 or earlier sends none.
-    #[doc(hidden)]
     pub typed_notes: Vec<TypedNote>,
 }
 

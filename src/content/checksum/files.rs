@@ -14,7 +14,6 @@ use nexus_kernel::{BlobId, Error, Result};
 use crate::layout::{Layout, parse_name};
 
 /// When a content store begins to nest its checksum files.
-#[doc(hidden)]
 pub struct Nesting {
     /// The most files in `sums/` itself.
     pub flat_files: usize,

@@ -42,7 +42,6 @@ fn describe(store: &SegmentStore, id: BlobId) -> SealedBlob {
 }
 
 /// What a blob has for a backup.
-#[doc(hidden)]
 pub enum Checksums {
     /// It has no checksum file.
     None,
@@ -53,7 +52,6 @@ pub enum Checksums {
 }
 
 /// Returns what a blob has for a backup.
-#[doc(hidden)]
 pub fn checksums_of(store: &SegmentStore, id: BlobId) -> Checksums {
     if store.checksums.is_missing(id) {
         Checksums::None
@@ -65,7 +63,6 @@ pub fn checksums_of(store: &SegmentStore, id: BlobId) -> Checksums {
 }
 
 /// Returns the blobs whose checksum files were written or deleted since the last call, and those that are damaged.
-#[doc(hidden)]
 pub fn take_changed(store: &SegmentStore) -> BTreeSet<BlobId> {
     let mut blobs = store.checksums.take_changed();
     blobs.extend(Defect::WRONG.iter().flat_map(|defect| store.segments.defects.blobs(*defect)));
@@ -73,13 +70,11 @@ pub fn take_changed(store: &SegmentStore) -> BTreeSet<BlobId> {
 }
 
 /// Lists the blobs that have a checksum file.
-#[doc(hidden)]
 pub fn all_blobs(store: &SegmentStore) -> Result<Vec<BlobId>> {
     store.checksums.files.list()
 }
 
 /// Lets a content store spread its checksum files over directories.
-#[doc(hidden)]
 pub fn allow_nesting(store: &SegmentStore, nesting: Nesting) {
     store.checksums.files.allow_nesting(nesting);
 }
@@ -106,19 +101,16 @@ pub fn path(dir: &Path, blob: BlobId) -> PathBuf {
 }
 
 /// Makes [`path`] spread the files over directories. The volume's format must allow that.
-#[doc(hidden)]
 pub fn nest(dir: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(Layout::new(dir).nested_sums())
 }
 
 /// Encodes the CRC-32C of each 64 KiB of a blob as [`export`] does.
-#[doc(hidden)]
 pub fn from_frames(blob: BlobId, len: u64, frames: Vec<u32>) -> Vec<u8> {
     FrameChecksums::from_frames(blob, len, MAX_FRAME_BYTES, frames).encode()
 }
 
 /// The length of a sealed blob according to its checksums, which takes no request.
-#[doc(hidden)]
 pub fn blob_len(store: &SegmentStore, blob: BlobId) -> Result<u64> {
     Ok(store.checksums.load(blob)?.len)
 }

@@ -66,7 +66,6 @@ impl Reclaimer {
 
     /// Moves a zone's data in `ranges` of a damaged blob to a new blob, as far as the source can supply it before
     /// `deadline`. Returns the bytes copied.
-    #[doc(hidden)]
     pub fn rewrite(&self, zone: &Arc<dyn Zone>, blob: BlobId, ranges: &Ranges, deadline: Instant) -> Result<u64> {
         let extents = extents_within(&**zone, blob, ranges)?;
         if extents.is_empty() {

@@ -173,7 +173,6 @@ impl Reclaimer {
 
     /// Starts from what `earlier` has read of the blob records, so that only the changed ones are read again. Both must have
     /// the same settings.
-    #[doc(hidden)]
     pub fn continuing(mut self, earlier: Option<Reclaimer>) -> Reclaimer {
         self.state.get_mut().last_survey = earlier.map(|gc| gc.state.into_inner().last_survey).unwrap_or_default();
         self
@@ -211,7 +210,6 @@ impl Reclaimer {
     }
 
     /// Deletes the blobs that are queued for it, and uploads nothing.
-    #[doc(hidden)]
     pub fn delete_released(&self) -> Result<()> {
         let _pass = self.store.gc_lock.lock();
         let mut state = self.state.lock();

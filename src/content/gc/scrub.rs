@@ -61,7 +61,6 @@ impl Reclaimer {
 
     /// The dead bytes in this node's uploaded blobs. It reads only their records, so bytes that are shared within a blob
     /// hide as many dead ones.
-    #[doc(hidden)]
     pub fn dead_remote_bytes(&self) -> Result<u64> {
         let mut dead_by_store = BTreeMap::new();
         for zone in self.zones.all() {

@@ -93,7 +93,6 @@ impl Integrity {
     }
 
     /// The same for an object that the caller has found missing, and that only backups may need.
-    #[doc(hidden)]
     pub fn put_cached_copy(&self, blob: BlobId) -> Result<bool> {
         let Some(mut copy) = self.cached_copy(blob)?.filter(CachedCopy::is_whole) else { return Ok(false) };
         // An object that arrived after its deletion would never be collected.

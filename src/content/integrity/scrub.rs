@@ -22,7 +22,6 @@ pub trait Scrubbable {
     fn scrub(&self, blob: BlobId, range: Range<u64>) -> Result<Verification>;
 
     /// Does as [`Scrubbable::scrub`], but an archived object is a result too, so that it stops no pass.
-    #[doc(hidden)]
     fn scrub_unless_archived(&self, blob: BlobId, range: Range<u64>) -> Result<Verification> {
         match self.scrub(blob, range) {
             Err(error) if is_archived(&error) => {

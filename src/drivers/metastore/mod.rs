@@ -5,5 +5,4 @@ mod redb_metastore;
 
 pub use memory_metastore::MemoryMetastore;
 pub use redb_metastore::{RedbMetastore, RedbOptions};
-#[doc(hidden)]
 pub use redb_metastore::{ReserveLoan, SharedReserve};

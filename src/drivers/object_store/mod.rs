@@ -24,7 +24,6 @@ pub use cloud::{
 pub use credentials_file::CredentialsFile;
 pub use local_disk_store::LocalDiskStore;
 pub use memory_store::MemoryStore;
-#[doc(hidden)]
 pub use predecessor::Predecessor;
 pub use prefetcher::{ObjectPrefetcher, ObjectReader, Ranges};
 pub use store_limits::StoreLimits;

@@ -26,7 +26,6 @@ pub struct Diff {
     /// The sources of ignore rules that could not be read, in words for the user.
     pub notes: Vec<String>,
     /// Those of `notes` that programs act on.
-    #[doc(hidden)]
     pub typed_notes: Vec<TypedNote>,
     old: Tree,
     new: Tree,
@@ -61,7 +60,6 @@ impl Diff {
     }
 
     /// Adds notes both as text and with their kinds.
-    #[doc(hidden)]
     pub fn add_notes(&mut self, notes: impl IntoIterator<Item = TypedNote>) {
         for note in notes {
             self.notes.push(note.text.clone());
@@ -70,7 +68,6 @@ impl Diff {
     }
 
     /// Returns the changed files that were left out and that their owner may run, among the paths that are wanted.
-    #[doc(hidden)]
     pub fn runnable(&self, is_wanted: &dyn Fn(&Path) -> bool) -> Result<Runnable> {
         let mut candidates = Vec::new();
         let mut old_dirs = HashMap::new();
@@ -112,7 +109,6 @@ impl Diff {
     }
 
     /// Returns the old and the new text of a change, or `None` if a side is not text or is unreadable.
-    #[doc(hidden)]
     pub fn texts(&self, change: &PathChange) -> Option<[Vec<u8>; 2]> {
         let read = |view, ino: Option<Ino>| ino.map_or(Some(Vec::new()), |ino| lines_of(view, ino).ok().flatten());
         Some([read(&self.old.view, change.old)?, read(&self.new.view, change.new)?])

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 /// What a note of a diff or merge is about.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -41,7 +40,6 @@ impl NoteKind {
 }
 
 /// A note of a diff or merge, with its kind.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TypedNote {

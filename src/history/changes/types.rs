@@ -169,13 +169,11 @@ pub struct MergeReport {
     /// The sources of ignore rules that could not be read, in words for the user.
     pub notes: Vec<String>,
     /// Those of `notes` that programs act on.
-    #[doc(hidden)]
     pub typed_notes: Vec<TypedNote>,
 }
 
 impl MergeReport {
     /// Adds notes both as text and with their kinds.
-    #[doc(hidden)]
     pub fn add_notes(&mut self, notes: impl IntoIterator<Item = TypedNote>) {
         for note in notes {
             self.notes.push(note.text.clone());

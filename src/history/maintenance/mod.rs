@@ -17,7 +17,6 @@ use nexus_kernel::router::View;
 use nexus_kernel::util::worker::Stop;
 use nexus_kernel::{Error as KernelError, Ino, Lsn, Result as KernelResult, Timestamp};
 
-#[doc(hidden)]
 pub use self::pruning::Pruner;
 use super::catalog::{Catalog, Timeline};
 use super::schedules::{self, Times};

@@ -34,7 +34,6 @@ type Tops = BTreeMap<SnapshotId, Ino>;
 
 /// What the maintenance thread remembers of the searches in one zone or branch.
 #[derive(Default)]
-#[doc(hidden)]
 pub struct Pruner {
     last: Option<Search>,
     next_search: Option<Instant>,

@@ -137,7 +137,6 @@ impl Member {
     }
 
     /// Releases the holds of former members on all but the newest base. They can merge nothing any more.
-    #[doc(hidden)]
     pub fn release_departed(&self, is_member: impl Fn(u64) -> bool) -> Result<()> {
         for base in read(&*self.shared, all)?.iter().rev().skip(1) {
             for hold in base.holds.iter().filter(|hold| hold.host == self.hold().host && !is_member(hold.branch.0)) {

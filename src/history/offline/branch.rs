@@ -190,7 +190,6 @@ impl OfflineBranch {
     /// used up the quota. The rest of its group can succeed there, and would make the merge leave that command out.
     ///
     /// `first_failure` gets a session and ascending sequence numbers. Call this before [`Self::resolve_in_flight`].
-    #[doc(hidden)]
     pub fn keep_failed_in_flight(&self, first_failure: impl Fn(u64, &[u64]) -> Result<Option<u64>>) -> Result<()> {
         let Absence { branch, session, in_flight, .. } = self.absence();
         if in_flight.is_empty() {
@@ -253,13 +252,11 @@ impl OfflineBranch {
     }
 
     /// Returns the inodes that have changed between an earlier merge base and the present one.
-    #[doc(hidden)]
     pub fn changed_inodes_since(&self, earlier_base: SnapshotId) -> Result<BTreeSet<Ino>> {
         changed_inodes(&*self.zone, earlier_base, Some(self.absence().base))
     }
 
     /// Returns what has changed in the zone since this member went offline. Without the base, that is all its inodes.
-    #[doc(hidden)]
     pub fn zone_changes(&self) -> Result<ZoneChanges> {
         let zone = &*self.member.shared;
         let base = self.record.base;
@@ -295,7 +292,6 @@ impl OfflineBranch {
     }
 
     /// Opens the state from which the next merge starts.
-    #[doc(hidden)]
     pub fn open_base(&self) -> Result<SnapshotZone> {
         self.open_snapshot(self.absence().base)
     }

@@ -119,7 +119,6 @@ impl Upload {
     }
 
     /// Does the work of [`Upload::send_ahead`] in writes of at most `step_bytes`, which follows the link's bandwidth.
-    #[doc(hidden)]
     pub fn send_in_steps(&mut self, step_bytes: &dyn Fn() -> u64) -> Result<()> {
         if !self.staging.is_intact()? {
             tracing::info!("the zone has freed the upload of a merge, which starts again");
@@ -141,13 +140,11 @@ impl Upload {
     }
 
     /// Whether this is the upload of `branch`.
-    #[doc(hidden)]
     pub fn is_of(&self, branch: &Arc<OfflineBranch>) -> bool {
         Arc::ptr_eq(&self.branch, branch)
     }
 
     /// The zone's inodes to which the merge has given this member's own content.
-    #[doc(hidden)]
     pub fn own_files(&self) -> &BTreeSet<Ino> {
         &self.own_files
     }

@@ -20,7 +20,6 @@ pub mod names;
 pub mod outputs;
 pub mod path;
 pub mod renames;
-#[doc(hidden)]
 pub mod runnable;
 pub(crate) mod text;
 pub mod undo;

@@ -15,16 +15,12 @@ use crate::error::{Error, Result};
 /// delegations. Version 13 also stands for a zone's mode and its mapping of owners.
 pub const COMMAND_VERSION: u8 = KEPT_RANGES_VERSION;
 /// The command version from which a patch can keep ranges of a file.
-#[doc(hidden)]
 pub const KEPT_RANGES_VERSION: u8 = 19;
 /// The command version of release 0.4.0, whose members check the conditions of commands, and respect the pins of saves.
-#[doc(hidden)]
 pub const SAVES_VERSION: u8 = 18;
 /// The command version of release 0.3.0, whose zones can have a store.
-#[doc(hidden)]
 pub const ZONE_STORE_VERSION: u8 = 17;
 /// The command version from which members verify the zone's content and answer for it together.
-#[doc(hidden)]
 pub const ZONE_CONTENT_VERSION: u8 = 16;
 /// The command version of release 0.2.0, whose commands keep merges, restores and undos from damaging work.
 pub const SAFE_CHANGES_VERSION: u8 = 15;

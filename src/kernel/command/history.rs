@@ -181,7 +181,6 @@ pub enum Piece {
         len: u64,
     },
     /// A range that stays as the file has it, holes included. The patch must expect the file's ctime.
-    #[doc(hidden)]
     Kept {
         /// The length in bytes.
         len: u64,
@@ -192,7 +191,6 @@ pub enum Piece {
 
 impl Piece {
     /// The bytes that the piece allocates in its file.
-    #[doc(hidden)]
     pub fn allocated_bytes(&self) -> u64 {
         match *self {
             Piece::Extent(Extent { len, .. }) | Piece::Staged { len, .. } => len,

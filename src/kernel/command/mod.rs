@@ -352,7 +352,6 @@ impl Command {
 
     /// Returns how much of the reserve the command may use on a nearly full disk, unless it turns out to
     /// [save history](crate::machine::Applied::space_claim).
-    #[doc(hidden)]
     pub fn space_claim(&self) -> SpaceClaim {
         /// Settings, leases and certificates are smaller than this. The stored batches of a patch are not.
         const MAX_SETTING_BYTES: usize = 16 << 10;

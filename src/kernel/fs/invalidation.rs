@@ -68,7 +68,6 @@ pub trait InvalidationSink: Send + Sync {
     }
 
     /// `event`, a command of a replicated zone, may have given a directory this name in `dir`. Must not block.
-    #[doc(hidden)]
     fn named_directory(&self, dir: FileId, name: &[u8], event: &ChangeEvent<'_>) {
         let _ = (dir, name, event);
     }

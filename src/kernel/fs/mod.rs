@@ -59,7 +59,6 @@ pub use builder::FsBuilder;
 pub use handles::KeptOpen;
 pub use handover::{Handover, Leases, SavedFs, SavedMount};
 pub use invalidation::{ChangeEvent, InvalidationSink};
-#[doc(hidden)]
 pub use locks::LockedDuringMerge;
 pub use locks::{LockFound, LockRequest, LockTicket, OfflineLocks};
 pub use ops::mount_points::ZoneMount;
@@ -216,7 +215,6 @@ impl NexusFs {
     }
 
     /// Sets whether reads and syncs on all mounts wait through an outage. It also applies to those that are waiting.
-    #[doc(hidden)]
     pub fn set_hard(&self, is_hard: bool) {
         self.outages.set_hard(is_hard);
     }

@@ -31,7 +31,6 @@ const MAX_WAITERS: usize = 1024;
 type Waits = Vec<(LockOwner, Ino)>;
 
 /// The `sys` key of a file's locks.
-#[doc(hidden)]
 pub fn lock_key(ino: Ino) -> String {
     format!("{LOCK_PREFIX}{ino}")
 }

@@ -31,7 +31,6 @@ use crate::ports::metastore::{Key, MetaRead, SpaceClaim, Table};
 pub use attributes::{MAX_XATTR_BYTES, MAX_XATTR_NAME_BYTES};
 pub use content::extents;
 pub use history::pinned_extent;
-#[doc(hidden)]
 pub use locks::lock_key;
 pub use locks::{lock_sessions, locks_ended, locks_of};
 pub use mounts::{DETACHED_PREFIX, FILLING_KEY, MOUNT_PREFIX, PAUSED_KEY};
@@ -54,7 +53,6 @@ pub struct Applied {
 impl Applied {
     /// Returns the claim of the command that has this effect. A deletion adds metadata if it saves old values for a
     /// snapshot, or hides them in a branch.
-    #[doc(hidden)]
     pub fn space_claim(&self, command: &Command) -> SpaceClaim {
         let adds_history = |(table, key, value): &(Table, Key, Option<Bytes>)| {
             *table == Table::Sys && value.is_some() && matches!(key.first(), Some(&(SAVED | OVERLAY)))

@@ -12,7 +12,6 @@ use crate::ports::clock::Timestamp;
 use crate::ports::metastore::{MetaRead, Table};
 
 /// Key in the `sys` table: the command version that a build needs to apply this zone's commands correctly.
-#[doc(hidden)]
 pub const REQUIRED_VERSION_KEY: &str = "required-version";
 /// What a zone without that key requires.
 const BASE_VERSION: u8 = 10;

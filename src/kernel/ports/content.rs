@@ -161,14 +161,12 @@ pub trait ContentStore: ContentSync {
 
     /// Returns the ranges of one of this node's blobs that it is known to be unable to serve, disjoint and in order.
     /// For a missing blob that is `0..u64::MAX`.
-    #[doc(hidden)]
     fn damaged_ranges(&self, blob: BlobId) -> Vec<Range<u64>> {
         let _ = blob;
         Vec::new()
     }
 
     /// Returns a counter that grows whenever damage to this node's blobs is found or repaired.
-    #[doc(hidden)]
     fn damage_events(&self) -> u64 {
         0
     }
@@ -232,7 +230,6 @@ pub trait ContentStore: ContentSync {
     }
 
     /// Lists all blobs for which [`ContentStore::is_only_here`] holds, or returns `None` if it cannot.
-    #[doc(hidden)]
     fn pending_uploads(&self) -> Option<Vec<BlobId>> {
         None
     }

@@ -128,7 +128,6 @@ pub trait DiskFile: Send + Sync {
 
 /// Creates or replaces `path` with the file that `create` makes and syncs at `temporary`. The new name is durable once
 /// the caller has synced its directory.
-#[doc(hidden)]
 pub fn replace_on_disk(
     disk: &dyn Disk,
     path: &Path,

@@ -128,14 +128,12 @@ pub trait MetaRead {
     }
 
     /// Returns the cache of paths, if this reader keeps one current. A reader that overlays another must not forward it.
-    #[doc(hidden)]
     fn directory_paths(&self) -> Option<&DirectoryPaths> {
         None
     }
 
     /// Returns the totals and recent changes of the blob records, if this reader keeps them current. A reader that
     /// overlays another must not forward it.
-    #[doc(hidden)]
     fn blob_log(&self) -> Option<&BlobLog> {
         None
     }
@@ -175,7 +173,6 @@ pub struct MetastoreStats {
 }
 
 /// The writes that a zone has accepted, but not yet committed to its metastore.
-#[doc(hidden)]
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
 pub struct PendingWrites {
     /// The number of changed keys.
@@ -197,7 +194,6 @@ impl PendingWrites {
 }
 
 /// How much of a metastore's reserve a change may use when the disk is nearly full.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SpaceClaim {
     /// A change that adds metadata. It leaves the whole reserve.
@@ -231,7 +227,6 @@ pub trait Metastore: Send + Sync {
 
     /// Sets disk space aside for committing `pending`, in place of what the last call has set aside. Fails with
     /// [`crate::Error::NoSpace`] if that takes more than `claim` allows. A store that is not on this disk needs none.
-    #[doc(hidden)]
     fn reserve(&self, pending: PendingWrites, claim: SpaceClaim) -> Result<()> {
         let _ = (pending, claim);
         Ok(())
@@ -239,7 +234,6 @@ pub trait Metastore: Send + Sync {
 
     /// Gives the disk the space of deleted records back, if that is worth the time. Read transactions on earlier
     /// states may fail afterwards, because they keep such space in use.
-    #[doc(hidden)]
     fn shrink(&self) -> Result<()> {
         Ok(())
     }

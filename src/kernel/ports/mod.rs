@@ -17,7 +17,6 @@ pub mod metastore;
 pub mod object_store;
 pub mod owners;
 pub mod record_store;
-#[doc(hidden)]
 pub mod saves;
 pub mod subtree_locks;
 pub mod write_behind;

@@ -100,7 +100,6 @@ pub struct StoreStats {
 }
 
 /// What a store's requests have shown so far.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Observed {
     /// The bytes of large uploads that the network has taken, including those of unfinished and failed attempts.
@@ -116,15 +115,12 @@ pub struct Observed {
 }
 
 /// The public id of an encryption key. It reveals nothing about the key.
-#[doc(hidden)]
 pub type KeyId = [u8; 8];
 
 /// How the error about an object in an archive tier ends.
-#[doc(hidden)]
 pub const ARCHIVED: &str = "the object is archived: restore it with the provider's tools first";
 
 /// Whether a read has failed only because of that one object, although the error is that of an outage.
-#[doc(hidden)]
 pub fn is_archived(error: &Error) -> bool {
     matches!(error, Error::Unavailable(text) if text.ends_with(ARCHIVED))
 }
@@ -204,7 +200,6 @@ pub trait ObjectStore: Send + Sync {
         0
     }
     /// Marks a blob in the local cache as the most recently used, without reading it.
-    #[doc(hidden)]
     fn touch(&self, id: BlobId) {
         let _ = id;
     }
@@ -251,17 +246,14 @@ pub trait ObjectStore: Send + Sync {
         None
     }
     /// Returns what the requests have shown so far. Sends none.
-    #[doc(hidden)]
     fn observed(&self) -> Observed {
         Observed::default()
     }
     /// Returns the keys that the store can decrypt with. The first one encrypts new blobs.
-    #[doc(hidden)]
     fn key_ids(&self) -> Vec<KeyId> {
         Vec::new()
     }
     /// Returns the key that a blob is encrypted with, even if the store lacks it.
-    #[doc(hidden)]
     fn key_of<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<Option<KeyId>>> {
         let _ = id;
         Box::pin(std::future::ready(Ok(None)))

@@ -40,11 +40,9 @@ pub struct FileWrite {
 pub trait WriteBehind: Send + Sync {
     /// Announces a handle that can write, before its file is created or truncated. Changes to the file may then stay
     /// uncommitted until the handle is flushed or released. Repeating the call has no effect.
-    #[doc(hidden)]
     fn opened(&self, _ino: Ino, _handle: u64) {}
 
     /// Fails if earlier changes through a handle were rejected, so that further ones would land in another version.
-    #[doc(hidden)]
     fn check(&self, _ino: Ino, _handle: u64) -> Result<()> {
         Ok(())
     }

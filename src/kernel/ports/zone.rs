@@ -104,13 +104,11 @@ pub trait Zone: Send + Sync {
 
     /// Runs `read`, which may take long, on a fixed copy of the committed state, while commands go on. The copy keeps
     /// disk space in use, so its reads fail once the disk runs short. Without such copies, commands wait for `read`.
-    #[doc(hidden)]
     fn read_fixed(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.read_committed(read)
     }
 
     /// Returns the newest command version that all members of the zone support.
-    #[doc(hidden)]
     fn command_version(&self) -> u8 {
         known_version()
     }
@@ -195,7 +193,6 @@ pub trait Zone: Send + Sync {
 
     /// Returns whether its files may have content of a replicated zone, which is verified at every read. A zone that
     /// shows the files of another must pass the call on.
-    #[doc(hidden)]
     fn has_replicated_content(&self) -> bool {
         self.is_replicated()
     }
@@ -243,13 +240,11 @@ pub trait Zone: Send + Sync {
 
     /// Takes the pin on the content of a command whose outcome is unknown, and keeps it until that command can no longer
     /// commit. By default, that is for good.
-    #[doc(hidden)]
     fn keep_until_decided(&self, pin: Box<dyn Send>) {
         std::mem::forget(pin);
     }
 
     /// Returns what follows the steps of saves, if they can fail for lack of a quorum.
-    #[doc(hidden)]
     fn saves(&self) -> Option<&dyn Saves> {
         None
     }

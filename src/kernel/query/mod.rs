@@ -1,6 +1,5 @@
 //! Read-only queries over a zone's metadata, shared by file operations, GC, fsck and replication.
 
-#[doc(hidden)]
 pub mod blob_log;
 pub mod coverage;
 pub mod empty_ranges;

@@ -43,7 +43,6 @@ pub fn first_name(state: &dyn MetaRead, ino: Ino) -> Result<Option<InodeName>> {
 }
 
 /// Returns whether a directory passes git's own test for a repository: it has `HEAD`, `objects` and `refs`.
-#[doc(hidden)]
 pub fn has_git_layout(state: &dyn MetaRead, dir: Ino) -> Result<bool> {
     let Some(info) = state.zone_info()? else { return Ok(false) };
     let kind_of = |name: &[u8]| -> Result<_> {

@@ -108,7 +108,6 @@ pub fn zone_blobs(zone: &dyn Zone) -> Result<BTreeMap<BlobId, Blob>> {
 }
 
 /// Returns the records of the blobs that nodes hold. It skips the objects in the zone's store, which may be millions.
-#[doc(hidden)]
 pub fn member_blobs(zone: &dyn Zone) -> Result<BTreeMap<BlobId, Blob>> {
     let mut found = BTreeMap::new();
     let mut next = Some(BlobId::NONE);
@@ -161,7 +160,6 @@ pub fn blob_extents(zone: &dyn Zone, blob: BlobId, limit: usize) -> Result<(Vec<
 }
 
 /// The result of [`extents_by_blob`].
-#[doc(hidden)]
 #[derive(Default)]
 pub struct ExtentsByBlob {
     /// The extents and pins of each blob that has any.
@@ -172,7 +170,6 @@ pub struct ExtentsByBlob {
 
 /// Lists the extents and pins of several blobs. It reads each file once, where [`blob_extents`] would read it for every
 /// blob. Returns `None` if there are more than `limit` extents or files.
-#[doc(hidden)]
 pub fn extents_by_blob(zone: &dyn Zone, blobs: &BTreeSet<BlobId>, limit: usize) -> Result<Option<ExtentsByBlob>> {
     let mut inos = BTreeSet::new();
     for blob in blobs {
@@ -216,14 +213,12 @@ pub fn extents_by_blob(zone: &dyn Zone, blobs: &BTreeSet<BlobId>, limit: usize) 
 }
 
 /// Returns the ranges of a blob that snapshots and branches have pinned. Those that have been moved there can overlap.
-#[doc(hidden)]
 pub fn pinned_extents(zone: &dyn Zone, blob: BlobId) -> Result<Vec<BlobExtent>> {
     let pinned = |(_, pin): (_, Pin)| BlobExtent { ino: Ino(0), offset: 0, blob_offset: pin.blob_offset, len: pin.len };
     Ok(history::read(zone, |state| history::pins_in(state, blob))?.into_iter().map(pinned).collect())
 }
 
 /// Returns the number of a blob's bytes that any of the extents refers to.
-#[doc(hidden)]
 pub fn covered_bytes(mut extents: Vec<BlobExtent>) -> u64 {
     extents.sort_unstable_by_key(|extent| extent.blob_offset);
     let mut bytes = 0;

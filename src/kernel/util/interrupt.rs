@@ -253,13 +253,11 @@ pub fn is_cancelled() -> bool {
 }
 
 /// Returns whether this thread's request has been interrupted and cancelled. It is cheap enough for every request.
-#[doc(hidden)]
 pub fn has_given_up() -> bool {
     current().is_some_and(|slot| slot.is_interrupted() && slot.is_cancelled())
 }
 
 /// Returns whether the caller of this thread's request has been told to end, even by a signal that it catches.
-#[doc(hidden)]
 pub fn is_terminating() -> bool {
     let Some(slot) = current() else { return false };
     match fs::read_to_string(format!("/proc/{}/status", slot.caller.load(Ordering::Relaxed))) {

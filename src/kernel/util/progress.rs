@@ -45,7 +45,6 @@ pub enum Progress {
         applied: u64,
     },
     /// A member of a zone receives content.
-    #[doc(hidden)]
     Fetching {
         /// What it still lacks.
         missing_bytes: u64,

@@ -72,13 +72,11 @@ impl Ranges {
     }
 
     /// The set of one range.
-    #[doc(hidden)]
     pub fn of(range: Range<u64>) -> Ranges {
         Ranges::from_bounds([(range.start, range.end)])
     }
 
     /// The union of ranges, each given by its start and end.
-    #[doc(hidden)]
     pub fn from_bounds(bounds: impl IntoIterator<Item = (u64, u64)>) -> Ranges {
         let mut all = Ranges::default();
         for (start, end) in bounds {
@@ -88,7 +86,6 @@ impl Ranges {
     }
 
     /// Adds all of `other`.
-    #[doc(hidden)]
     pub fn add_all(&mut self, other: &Ranges) {
         for (start, end) in other.iter() {
             self.add(start, end);
@@ -96,32 +93,27 @@ impl Ranges {
     }
 
     /// Returns the parts of this set that are not in `other`.
-    #[doc(hidden)]
     pub fn without(&self, other: &Ranges) -> Ranges {
         Ranges::from_bounds(self.iter().flat_map(|(start, end)| other.missing(start, end)))
     }
 
     /// Returns the parts of this set that are also in `other`.
-    #[doc(hidden)]
     pub fn within(&self, other: &Ranges) -> Ranges {
         self.without(&self.without(other))
     }
 
     /// Returns how much of `range` is in the set.
-    #[doc(hidden)]
     pub fn overlap(&self, range: Range<u64>) -> u64 {
         let missing: u64 = self.missing(range.start, range.end).iter().map(|(start, end)| end - start).sum();
         range.end.saturating_sub(range.start) - missing
     }
 
     /// Adds a range.
-    #[doc(hidden)]
     pub fn insert(&mut self, range: Range<u64>) {
         self.add(range.start, range.end);
     }
 
     /// Removes a range.
-    #[doc(hidden)]
     pub fn remove(&mut self, range: &Range<u64>) {
         while let Some((&start, &end)) = self.0.range(..range.end).next_back()
             && overlap(&(start..end), range).is_some()
@@ -137,7 +129,6 @@ impl Ranges {
     }
 
     /// Returns the parts of a range that are in the set, in order.
-    #[doc(hidden)]
     pub fn parts_in(&self, range: &Range<u64>) -> Vec<Range<u64>> {
         let near = self.0.range(..range.end).rev();
         let mut found: Vec<_> = near.map_while(|(start, end)| overlap(&(*start..*end), range)).collect();
@@ -146,14 +137,12 @@ impl Ranges {
     }
 
     /// Returns whether any part of a range is in the set.
-    #[doc(hidden)]
     pub fn overlaps(&self, range: &Range<u64>) -> bool {
         let last = self.0.range(..range.end).next_back();
         last.is_some_and(|(start, end)| overlap(&(*start..*end), range).is_some())
     }
 
     /// Returns the ranges in order.
-    #[doc(hidden)]
     pub fn to_vec(&self) -> Vec<Range<u64>> {
         self.iter().map(|(start, end)| start..end).collect()
     }

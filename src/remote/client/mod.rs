@@ -194,13 +194,11 @@ impl RemoteFs {
     }
 
     /// What the server wants the user to know, such as that the branch is about to expire.
-    #[doc(hidden)]
     pub fn warning(&self) -> Option<String> {
         self.link.state().warning.clone()
     }
 
     /// Takes a descriptor of the callers' /proc, so that a branch learns which files' writers are killed.
-    #[doc(hidden)]
     pub fn watch_processes(&self, dir: std::os::fd::OwnedFd) {
         if self.workspace().is_some() {
             *self.processes.lock() = Some(processes::Processes::new(dir));
@@ -208,7 +206,6 @@ impl RemoteFs {
     }
 
     /// Takes the canonical path of the mount, with which an exclusive create can do without its lookup.
-    #[doc(hidden)]
     pub fn set_mount_point(&self, path: std::path::PathBuf) {
         let _ = self.mount_point.set(path);
     }
@@ -224,7 +221,6 @@ impl RemoteFs {
     }
 
     /// Whether calls no longer just wait for the connection to come back, but fail.
-    #[doc(hidden)]
     pub fn has_timed_out(&self) -> bool {
         self.link.has_timed_out()
     }

@@ -9,13 +9,11 @@ static LISTENER: OnceLock<fn(&str)> = OnceLock::new();
 static LAST: Mutex<String> = Mutex::new(String::new());
 
 /// Sends the warnings to `listener`, and not to the log.
-#[doc(hidden)]
 pub fn set_warning_listener(listener: fn(&str)) {
     let _ = LISTENER.set(listener);
 }
 
 /// Reports a server's warning, unless it is the same as the last.
-#[doc(hidden)]
 pub fn report_warning(text: &str) {
     if std::mem::replace(&mut *LAST.lock(), text.to_owned()) == text {
         return;

@@ -57,13 +57,11 @@ pub trait Login: Send + Sync {
     }
 
     /// Returns who follows the session of a branch. `client` is [`WorkspaceRequest::client`].
-    #[doc(hidden)]
     fn observer(&self, _export: &Export, _client: Option<u128>, _is_of_run: bool) -> Option<Box<dyn Observer>> {
         None
     }
 
     /// What the client should know of its token. It is called often, so it must be cheap.
-    #[doc(hidden)]
     fn warning(&self) -> Option<String> {
         None
     }
@@ -83,7 +81,6 @@ pub trait Login: Send + Sync {
 }
 
 /// Follows the session of a branch, and is dropped with it. Handles go by the client's numbers.
-#[doc(hidden)]
 pub trait Observer: Send + Sync {
     /// Calls `open` once, which returns the file that it has opened for writing.
     fn open(&self, handle: u64, open: &mut dyn FnMut() -> Option<FileId>);
@@ -135,7 +132,6 @@ pub struct WorkspaceRequest {
     /// The [`Fork::id`] of its last session, if it has had one.
     pub previous_id: Option<[u8; 16]>,
     /// What it caches of the result.
-    #[doc(hidden)]
     pub cache: ClientCache,
 }
 
@@ -180,7 +176,6 @@ pub trait Delegator: Send + Sync {
     fn rights(&self, file: FileId) -> FileRights;
 
     /// Logs that a file is sent to the client without an open. If this fails, it is not sent.
-    #[doc(hidden)]
     fn record_prefetch(&self, _file: FileId) -> nexus_kernel::Result<()> {
         Err(nexus_kernel::Error::NotSupported)
     }
@@ -199,7 +194,6 @@ pub trait Delegator: Send + Sync {
     ) -> nexus_kernel::Result<()>;
 
     /// Calls `change`, which the client has not predicted. It may have sent that before it heard of an earlier failure.
-    #[doc(hidden)]
     fn apply_awaited(&self, change: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {
         self.check()?;
         change()

@@ -8,7 +8,6 @@ use super::outbox::Outbox;
 
 /// The cache of one client. The volume reports only the changes of other sessions to it.
 #[derive(Clone, Default)]
-#[doc(hidden)]
 pub struct ClientCache(Arc<OnceLock<Client>>);
 
 struct Client {

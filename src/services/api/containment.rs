@@ -27,7 +27,6 @@ pub struct Containment {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout_sec: Option<u64>,
     /// Unlike the rest, this grants something. It therefore counts only in a job's own rules, and is never inherited.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secrets: Option<Box<super::SecretRules>>,
 }

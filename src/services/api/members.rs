@@ -8,7 +8,6 @@ use super::{LogFilter, RawPath};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-#[doc(hidden)]
 pub enum MemberQuery {
     /// Returns a list of notices about the members that users and grants do not reach.
     Notices { occasion: Occasion, path: RawPath },
@@ -22,7 +21,6 @@ pub enum MemberQuery {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-#[doc(hidden)]
 pub enum Occasion {
     Share,
     Join,

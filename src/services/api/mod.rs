@@ -17,22 +17,17 @@ mod tasks;
 pub mod triggers;
 mod types;
 
-#[doc(hidden)]
 pub use crate::encoding::DecodedScope;
 pub use containment::{Connection, Containment, NetworkRules};
 pub use facts::{Cause, EventFacts};
-#[doc(hidden)]
 pub use holding::{Holding, Redaction, RuleRole};
-#[doc(hidden)]
 pub use members::{MemberQuery, Occasion};
 pub use replies::{
     AgentInfo, ChainHead, Event, EventPage, GrantInfo, GroupInfo, LogSettings, Response, RunInfo, ServiceInfo,
     TokenInfo, UndoInfo, UndoLine, UserInfo, Verdict, Verification,
 };
 pub use requests::Request;
-#[doc(hidden)]
 pub use review::{ItemState, Review, ReviewItem, ReviewQuery};
-#[doc(hidden)]
 pub use secrets::{AllowedPush, SecretRules};
 pub use tasks::{Blob, Bundle, BundleFile, CommandSpec, Exit, HostUser, Launch, RightsSpec, SkillRef};
 pub use types::{Action, GroupMapping, Level, LogFilter, OidcIdentity, OidcProvider, RawPath, Scope, TupleText};

@@ -195,10 +195,8 @@ pub struct UndoLine {
 
 impl UndoLine {
     /// The action for a path that stays because its old version is gone.
-    #[doc(hidden)]
     pub const NOT_SAVED: &str = "not_saved";
     /// The action for a path that stays because it was changed while its zone was offline.
-    #[doc(hidden)]
     pub const OFFLINE: &str = "offline";
 }
 

@@ -138,10 +138,8 @@ pub enum Request {
     /// Returns [`Response::Skills`].
     Skills { ask: Box<super::skills::SkillRequest> },
     /// Returns JSON in a [`Response::Text`].
-    #[doc(hidden)]
     ZoneMembers { query: Box<super::MemberQuery> },
     /// Returns JSON in a [`Response::Text`].
-    #[doc(hidden)]
     Review { query: Box<super::ReviewQuery> },
 }
 

@@ -9,7 +9,6 @@ use super::Request;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-#[doc(hidden)]
 pub enum ReviewQuery {
     /// Returns a [`Review`] of the hooks and triggers.
     Rules,
@@ -25,7 +24,6 @@ pub enum ReviewQuery {
 
 /// The states of rules or credentials at one time.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct Review {
     /// The stored number of the last change of rights.
     pub revision: u64,
@@ -34,7 +32,6 @@ pub struct Review {
 
 /// The state of one rule or credential.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct ReviewItem {
     /// `hook`, `trigger` or `token`.
     pub kind: String,
@@ -48,7 +45,6 @@ pub struct ReviewItem {
 /// Whether a rule or credential does what it was made for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[doc(hidden)]
 pub enum ItemState {
     InForce,
     /// It is in force, and about to lapse.

@@ -93,7 +93,6 @@ impl Login {
     }
 
     /// Says so if the client's token is about to expire. It asks no store.
-    #[doc(hidden)]
     pub fn warning(&self) -> Option<String> {
         let item = expiry::review(self.last.lock().as_ref()?.token.as_ref()?, self.auth.db.clock().now_sec());
         (item.state == ItemState::Expiring).then(|| format!("{}: ask for a new one", item.message))

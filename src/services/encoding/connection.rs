@@ -20,7 +20,6 @@ pub fn is_denied_connection() -> Expr {
 
 impl Event {
     /// The connection that the event records, if it records one.
-    #[doc(hidden)]
     pub fn connection(&self) -> Option<Connection> {
         if self.op != Connection::OP {
             return None;
@@ -34,30 +33,25 @@ impl Connection {
     pub const DENIED: &str = "denied ";
 
     /// The operation of a request to a host with a secret.
-    #[doc(hidden)]
     pub const REQUEST_OP: &str = "request";
 
     /// A request to a host with a secret. Released reports carry only connections, so it travels as one whose `host` is
     /// the event's detail. No real host has a space.
-    #[doc(hidden)]
     pub fn of_request(method: &str, url: &str, secrets: &[String]) -> Connection {
         let secrets = if secrets.is_empty() { "no secret".to_owned() } else { secrets.join(" and ") };
         Connection { host: format!("{method} {url} with {secrets}"), ..Connection::default() }
     }
 
-    #[doc(hidden)]
     pub fn is_request(&self) -> bool {
         self.host.contains(" https://")
     }
 
     /// The operation of its event.
-    #[doc(hidden)]
     pub fn op(&self) -> &'static str {
         if self.is_request() { Connection::REQUEST_OP } else { Connection::OP }
     }
 
     /// Whether it was denied because no rule names its destination.
-    #[doc(hidden)]
     pub fn lacks_rule(&self) -> bool {
         self.denied.as_deref() == Some(NO_RULE)
     }

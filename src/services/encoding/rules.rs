@@ -86,7 +86,6 @@ fn encode_entries(protects_git: bool, containment: &[Containment], unknown: &[Un
 }
 
 /// A [`Scope`] with a field for each kind of rule.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct DecodedScope {
@@ -127,7 +126,6 @@ impl Scope {
     pub const PROTECT_GIT: &str = "{protect-git";
 
     /// Separates the patterns from the other rules.
-    #[doc(hidden)]
     pub fn decode(&self) -> DecodedScope {
         let mut decoded =
             DecodedScope { read: self.read.clone(), write: self.write.clone(), ..DecodedScope::default() };

@@ -49,7 +49,6 @@ pub struct Selection<'a> {
 
 impl Event {
     /// Whether it is a change that a view has made in a zone that was offline.
-    #[doc(hidden)]
     pub fn was_offline(&self) -> bool {
         self.detail == super::OFFLINE
     }

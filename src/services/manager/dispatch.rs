@@ -86,7 +86,6 @@ impl Services {
 
     /// Answers as [`Services::handle`] does. `token` is the one that the caller was identified by. The tokens that the
     /// request makes for agents end when that one is revoked.
-    #[doc(hidden)]
     pub fn handle_with_token(
         &self,
         caller: &Caller,
@@ -319,7 +318,6 @@ impl Services {
     }
 
     /// Returns a page as [`Request::ReadLog`] does, which any caller may send, but reads nothing beyond `last_event`.
-    #[doc(hidden)]
     pub fn read_log_until(
         &self,
         caller: &Caller,

@@ -146,7 +146,6 @@ impl Services {
     }
 
     /// Carries hooks, triggers, grants and scopes over to the zones that have been restored from backups.
-    #[doc(hidden)]
     pub fn follow_restored_zones(&self) -> Result<()> {
         crate::review::follow_restored_zones(&self.parts)
     }

@@ -137,7 +137,6 @@ impl Services {
     }
 
     /// Undoes some paths as [`Services::undo_from`] does, and takes what the run found where others have changed them too.
-    #[doc(hidden)]
     pub fn force_undo_from(
         &self,
         caller: &Caller,
@@ -160,7 +159,6 @@ impl Services {
     }
 
     /// Takes back a step or some hunks of the run that began at `start`, under the conditions of [`Services::undo_from`].
-    #[doc(hidden)]
     pub fn revert(
         &self,
         caller: &Caller,
@@ -185,14 +183,12 @@ impl Services {
     }
 
     /// Returns the records that say what is left to undo of a run. A redo puts back those that its undo has changed.
-    #[doc(hidden)]
     pub fn undo_records(&self, agent: &str, generation: u64) -> Result<Vec<String>> {
         self.load(Namespaces::NAME)?;
         self.agents.undo_records(agent, generation)
     }
 
     /// Returns the directories of which each step of a run needs a snapshot.
-    #[doc(hidden)]
     pub fn versioned_dirs(&self, agent: &str, generation: u64) -> Result<Vec<FileId>> {
         self.agents.versioned_dirs(agent, generation)
     }
@@ -208,7 +204,6 @@ impl Services {
     }
 
     /// Lifts patterns and files in a run that is in progress.
-    #[doc(hidden)]
     pub fn lift_in_run(&self, agent: &str, generation: u64, rules: &[String], mounts: &MountMap) -> Result<()> {
         self.agents.lift(agent, generation, rules, mounts)
     }

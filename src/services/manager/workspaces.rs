@@ -31,7 +31,6 @@ pub enum WorkspaceSource<'a> {
 }
 
 /// The result of [`Services::find_workspace`].
-#[doc(hidden)]
 pub struct FoundWorkspace {
     pub name: String,
     /// From the volume's root.
@@ -106,7 +105,6 @@ impl DelegatedRights {
     }
 
     /// Records that a file is sent to the client without an open. Fails if it may not be read.
-    #[doc(hidden)]
     pub fn record_prefetch(&self, file: FileId) -> Result<()> {
         self.session.record_prefetch(file)
     }
@@ -140,7 +138,6 @@ impl Services {
     }
 
     /// Opens a workspace on a server that has mounts of its own. If `scope` holds changes, it also returns the warnings about it.
-    #[doc(hidden)]
     pub fn open_workspace_with(
         &self,
         caller: &Caller,
@@ -193,7 +190,6 @@ impl Services {
     }
 
     /// Describes a branch or snapshot that the caller may open.
-    #[doc(hidden)]
     pub fn find_workspace(&self, caller: &Caller, source: WorkspaceSource<'_>) -> Result<FoundWorkspace> {
         let (name, dir) = self.name_and_directory(caller, source)?;
         let FileKey { zone, ino } = self.tree.key(dir)?;
@@ -304,7 +300,6 @@ impl Services {
 
     /// When the caller's user was added, in nanoseconds since 1970. Branches, snapshots and runs record only names, so
     /// those that are older belong to an earlier user of that name.
-    #[doc(hidden)]
     pub fn user_since_ns(&self, caller: &Caller) -> Result<i64> {
         match self.lineage(caller)?.last().map(|top| Principal::parse(top)).transpose()? {
             Some(Principal::User(name)) => Ok(users::require(&mut self.db.read()?, &name)?.id),

@@ -11,7 +11,6 @@ use super::session::ViewSession;
 use crate::error::Error;
 
 /// A name in a directory.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct EntryName {
     pub dir: FileId,
@@ -19,7 +18,6 @@ pub struct EntryName {
 }
 
 /// What has happened to a name. The sum of several changes is the greatest of them.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum EditKind {
     /// Its file has other content or attributes.
@@ -31,7 +29,6 @@ pub enum EditKind {
 }
 
 /// A change of one name.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Edit {
     pub entry: EntryName,
@@ -44,7 +41,6 @@ pub struct Edit {
 }
 
 /// A name that a view shows, or would show if it existed.
-#[doc(hidden)]
 pub struct ShownName {
     /// From the directory that is mounted.
     pub path: PathBuf,
@@ -52,7 +48,6 @@ pub struct ShownName {
 }
 
 /// Tells which names a view shows. It records no denial.
-#[doc(hidden)]
 pub struct ViewNames(pub(super) Arc<ViewSession>);
 
 impl ViewNames {

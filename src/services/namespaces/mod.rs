@@ -128,19 +128,16 @@ impl View {
     }
 
     /// Has [`View::wrap`] add a layer for held changes.
-    #[doc(hidden)]
     pub fn with_holder(self, holder: Box<dyn guard::Holder>) -> View {
         View { holder: Some(holder), ..self }
     }
 
     /// Sets who hears of the view's changes. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn observe(&self, observer: Arc<dyn crate::steps::ChangeObserver>) {
         let _ = self.session.observer.set(observer);
     }
 
     /// What the view's run holds.
-    #[doc(hidden)]
     pub fn holding(&self) -> Result<crate::api::Holding> {
         let viewpoint = self.session.viewpoint()?;
         let limits = match &self.session.task {
@@ -171,7 +168,6 @@ impl View {
 
     /// Compares each decision that the view would reuse with a fresh one, and returns their number. For tests, which must
     /// change nothing meanwhile.
-    #[doc(hidden)]
     pub fn verify_records(&self) -> Result<usize> {
         self.session.viewpoint()?.verify_records(&self.session.fresh_viewpoint()?)
     }
@@ -187,7 +183,6 @@ impl View {
     }
 
     /// Tells which names the view shows. Returns `None` if further layers may hide others.
-    #[doc(hidden)]
     pub fn names(&self) -> Option<ViewNames> {
         if self.has_foreign_layers { None } else { Some(ViewNames(self.session.clone())) }
     }

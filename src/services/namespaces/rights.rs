@@ -67,7 +67,6 @@ impl ViewRights {
     }
 
     /// Whether a name in a tracked directory is absent, not hidden, and an invalidation will follow if it appears.
-    #[doc(hidden)]
     pub fn reports_creation(&self, dir: FileId, name: &[u8]) -> bool {
         self.0.session.tree.tracking(dir).is_some_and(|tracked| tracked.reports_creation(dir, name))
     }

@@ -50,7 +50,6 @@ pub(super) fn is_full(error: &std::io::Error) -> bool {
 
 impl Layout {
     /// Runs `create`, which makes a small file here. On a full disk, it runs again with a little of the volume's reserve.
-    #[doc(hidden)]
     pub fn with_room<T>(&self, create: impl Fn() -> std::io::Result<T>) -> std::io::Result<T> {
         create().or_else(|error| {
             if !is_full(&error) {

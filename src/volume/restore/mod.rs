@@ -73,7 +73,6 @@ pub struct RestoreOptions {
     /// zones that the damage affects. What was left out stays in the store for at least a week.
     pub salvage: bool,
     /// Takes an earlier backup. The later ones stay.
-    #[doc(hidden)]
     pub at: Option<BackupChoice>,
 }
 

@@ -19,7 +19,6 @@ use crate::volume::stores::unclaimed;
 /// How long one call moves local content.
 const MOVE_STEP: Duration = Duration::from_secs(5);
 
-#[doc(hidden)]
 impl StoreManager {
     /// Makes an added store that of the backups, and moves some of the local content there. Returns the bytes that are
     /// left; the backups' thread moves them too.

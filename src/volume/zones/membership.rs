@@ -121,7 +121,6 @@ impl Membership<'_> {
     }
 
     /// Leaves a zone as [`Membership::leave`] does, and treats last copies as given.
-    #[doc(hidden)]
     pub fn leave_with(&self, joined: &Arc<JoinedZone>, last_copies: LastCopies) -> Result<()> {
         let failed = |error| self.engine.error("leave a zone with", error);
         if joined.is_witness() {

@@ -52,9 +52,7 @@ use self::backup::ZoneBackups;
 pub use self::backup::restore::RestoredZone;
 pub use self::backup::{KEEP_TIME, KeptBackup, KeptReason};
 pub use self::content_repair::ContentRepair;
-#[doc(hidden)]
 pub use self::damage::{LostContent, LostFile, Withheld, ZoneRepair};
-#[doc(hidden)]
 pub use self::diverged::SavedFiles;
 pub use self::events::{Watcher, ZoneEvents, ZoneListeners};
 pub use self::health::{quorum_advice, recovery_obstacle, under_replicated_bytes};
@@ -70,7 +68,6 @@ pub use self::share::Sharing;
 use self::snapshot_checks::SnapshotChecks;
 use self::startup::NodeDeps;
 pub(super) use self::startup::ZoneStartup;
-#[doc(hidden)]
 pub use self::store::{NewZoneStore, StoreApproval, ZoneStoreStatus, ZoneStores};
 use super::backup::remote::zones::SharedZones;
 use super::check::Checker;
@@ -122,13 +119,11 @@ impl ZoneManager {
     }
 
     /// Lists lost files, and makes the repairs that need the operator.
-    #[doc(hidden)]
     pub fn repair(&self) -> ZoneRepair<'_> {
         ZoneRepair { engine: &self.engine }
     }
 
     /// Sets, approves and restores the stores of zones.
-    #[doc(hidden)]
     pub fn stores(&self) -> ZoneStores<'_> {
         ZoneStores { zones: self }
     }
@@ -167,7 +162,6 @@ impl ZoneManager {
     }
 
     /// Sets whether a change fails without waiting if the quorum is known to be out of reach.
-    #[doc(hidden)]
     pub fn set_fails_in_outage(&self, fails: bool) {
         self.deps.quorum_timeout.set_fails_in_outage(fails);
     }
@@ -179,7 +173,6 @@ impl ZoneManager {
     }
 
     /// Sets whether the changes to an open file commit together when it is closed, in strong and fast zones.
-    #[doc(hidden)]
     pub fn set_commit_on_close(&self, is_on: bool) {
         self.deps.commits_on_close.store(is_on, Ordering::Relaxed);
     }
@@ -312,7 +305,6 @@ impl ZoneManager {
     }
 
     /// Frees this node's replicas of content that enough other members have, unless it is pinned. Returns their size.
-    #[doc(hidden)]
     pub fn trim(&self, joined: &JoinedZone) -> Result<u64> {
         let freed = self.offline().pinned_blobs(joined).and_then(|pinned| integrity::surplus::free(joined, &pinned));
         freed.map_err(|error| self.engine.error("free surplus replicas in", error))
@@ -386,7 +378,6 @@ impl ZoneManager {
     }
 
     /// The open zones.
-    #[doc(hidden)]
     pub fn joined(&self) -> Vec<Arc<JoinedZone>> {
         self.running_node().map(|node| node.zones()).unwrap_or_default()
     }

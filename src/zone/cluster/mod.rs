@@ -11,7 +11,6 @@
 //! - [`pki`], which issues and verifies certificates and invitations;
 //! - [`rpc`], which carries all traffic between nodes.
 
-#[doc(hidden)]
 pub mod integrity;
 mod latency;
 mod locks;
@@ -21,8 +20,6 @@ pub mod pki;
 pub mod raft;
 pub mod replication;
 pub mod rpc;
-#[doc(hidden)]
 pub mod store;
 
-#[doc(hidden)]
 pub use membership::records::record_store_key;

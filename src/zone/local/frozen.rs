@@ -73,7 +73,6 @@ impl Freezer {
 }
 
 /// Keeps a tree frozen until it is dropped.
-#[doc(hidden)]
 pub struct FrozenSubtree<'a> {
     zone: &'a LocalZone,
     top: Ino,
@@ -81,7 +80,6 @@ pub struct FrozenSubtree<'a> {
 
 impl LocalZone {
     /// Makes all changes in and below the directory `top` wait. Fails with [`Error::Busy`] if another tree is frozen.
-    #[doc(hidden)]
     pub fn freeze_subtree(&self, top: Ino) -> Result<FrozenSubtree<'_>> {
         let freezer = &self.inner.freezer;
         {
@@ -109,7 +107,6 @@ impl LocalZone {
     }
 
     /// The top of the frozen tree, and since when it is frozen.
-    #[doc(hidden)]
     pub fn frozen_subtree(&self) -> Option<(Ino, Instant)> {
         self.inner.freezer.tree.lock().as_ref().map(|tree| (tree.top, tree.since))
     }

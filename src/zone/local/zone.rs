@@ -38,14 +38,12 @@ impl LocalZone {
     }
 
     /// The most disk space that the next checkpoint needs.
-    #[doc(hidden)]
     pub fn checkpoint_bytes(&self) -> Result<u64> {
         let stored_bytes = self.inner.state.metastore.stats()?.stored_bytes;
         Ok(self.inner.state.view.read_recursive().pending_writes().commit_bytes(stored_bytes))
     }
 
     /// Whether the last checkpoint has failed for lack of disk space.
-    #[doc(hidden)]
     pub fn lacks_room(&self) -> bool {
         self.inner.backpressure.is_stuck()
     }

@@ -48,7 +48,6 @@ pub trait BlockingInvalidator: Send + Sync {
     fn touch(&self, _paths: &[PathBuf]) {}
 
     /// Has Linux report the directories at paths below the mount point to inotify as new.
-    #[doc(hidden)]
     fn announce(&self, _paths: &[PathBuf]) {}
 }
 

@@ -66,10 +66,8 @@ pub struct MergeOutcome {
     /// A database that a program has open.
     pub open_database: Option<PathBuf>,
     /// Why no side can be taken for a unit that is among the `conflicts`.
-    #[doc(hidden)]
     pub refusal: Option<CodedError>,
     /// What else the user should know.
-    #[doc(hidden)]
     pub notes: Vec<String>,
 }
 

@@ -53,7 +53,6 @@ pub struct UndoOutcome {
     /// What was left, because others have changed it too.
     pub kept: Vec<PathBuf>,
     /// Those of `kept` that stay because their old version is no longer saved.
-    #[doc(hidden)]
     pub unsaved: Vec<PathBuf>,
     /// What else the user should know.
     pub notes: Vec<UndoNote>,

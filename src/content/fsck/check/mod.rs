@@ -41,7 +41,6 @@ pub fn check(
 }
 
 /// Like [`check`], with a scope.
-#[doc(hidden)]
 pub fn check_zone(
     zone: &dyn Zone,
     store: &SegmentStore,

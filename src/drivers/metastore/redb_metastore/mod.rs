@@ -163,7 +163,6 @@ impl RedbMetastore {
     }
 
     /// Uses `reserve` on a full disk. For a metastore that was opened without a reserve of its own.
-    #[doc(hidden)]
     pub fn with_reserve(self, reserve: SharedReserve) -> RedbMetastore {
         if let Some(database) = &self.inner.writer.lock().database {
             *self.inner.share.lock() = Some(ReserveShare::new(reserve, database));

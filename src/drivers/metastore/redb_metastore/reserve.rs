@@ -32,7 +32,6 @@ const OPENING_BYTES: u64 = 256 << 10;
 const LOAN_BYTES: u64 = 1 << 20;
 
 /// A reserve that several metastores on one disk can use.
-#[doc(hidden)]
 #[derive(Clone)]
 pub struct SharedReserve(pub(super) Arc<Mutex<Reserve>>);
 
@@ -44,7 +43,6 @@ impl SharedReserve {
 }
 
 /// Space that a reserve has given up so that a volume can be opened on a full disk. Dropping it takes back what is left.
-#[doc(hidden)]
 pub struct ReserveLoan {
     file: Arc<dyn DiskFile>,
     original_bytes: u64,

@@ -42,7 +42,6 @@ pub struct CloudOptions {
     /// The deadline while the service asks for fewer requests, if it differs.
     pub throttled_deadline: Option<Duration>,
     /// Whether redirects are followed. Their target gets no signature, but it does get a session token.
-    #[doc(hidden)]
     pub follows_redirects: bool,
 }
 
@@ -62,7 +61,6 @@ impl Default for CloudOptions {
 
 impl CloudOptions {
     /// The service that requests for `url` go to, also if the environment or a profile names it. `None` is the default one.
-    #[doc(hidden)]
     pub fn resolved_endpoint(&self, url: &StoreUrl) -> Result<Option<String>> {
         let environment = Environment::of_process();
         let endpoint = match url.provider {

@@ -121,14 +121,12 @@ impl CloudStore {
     }
 
     /// Lets the store put back a lost claim if `proof` holds for [`CloudStore::ignoring_claim`].
-    #[doc(hidden)]
     pub fn with_proof(mut self, proof: impl Fn(CloudStore) -> Result<bool> + Send + Sync + 'static) -> CloudStore {
         self.proof = Some(Arc::new(proof));
         self
     }
 
     /// Returns a read-only client that lists the store even if it has no claim. It works as long as this one exists.
-    #[doc(hidden)]
     pub fn ignoring_claim(&self) -> CloudStore {
         CloudStore::on(self.handle.clone(), self.remote.ignoring_claim())
     }
@@ -140,7 +138,6 @@ impl CloudStore {
 }
 
 /// A claim that all members of a zone hold together. Its token is in the zone's state, so there is no local record.
-#[doc(hidden)]
 impl CloudStore {
     /// Makes the store writable for as long as the claim names `owner` and `token`. Sends no request.
     pub fn with_shared_claim(mut self, owner: &str, token: &str) -> CloudStore {

@@ -90,7 +90,6 @@ pub struct CloudStore {
 }
 
 /// The threads of several stores. They are those of the first store that asks for them.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct SharedThreads(Mutex<Option<Runtime>>);
 
@@ -134,7 +133,6 @@ impl CloudStore {
 
     /// Runs the requests on threads that other stores share, for a node that may have hundreds. Requests fail once
     /// `threads` is dropped.
-    #[doc(hidden)]
     pub fn on_shared_threads(mut self, threads: &SharedThreads) -> CloudStore {
         let mut shared = threads.0.lock();
         match &*shared {

@@ -51,7 +51,6 @@ impl CloudStore {
 
     /// Checks that the store takes a new object named after `word`. If deletions are refused, that one stays, and
     /// later checks with the same word only find it.
-    #[doc(hidden)]
     pub fn try_write(&self, word: &str) -> Result<()> {
         let probe = Probe::new(self.opening(), word);
         self.run(async move {

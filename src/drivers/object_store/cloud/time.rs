@@ -25,7 +25,6 @@ impl ReplyDate {
 
 impl CloudStore {
     /// The store's time in Unix milliseconds, to within a second, unless it does not tell.
-    #[doc(hidden)]
     pub fn time_ms(&self) -> Option<i64> {
         let url: StoreUrl = self.remote.name.parse().ok()?;
         if let Some(folder) = url.folder() {

@@ -145,7 +145,6 @@ impl TransformStore {
     }
 
     /// Returns whether an object is unreadable only because the key ring lacks its key.
-    #[doc(hidden)]
     pub fn is_missing_key(error: &Error) -> bool {
         matches!(error, Error::Corrupt(text) if text.ends_with(MISSING_KEY))
     }

@@ -110,7 +110,6 @@ impl SnapshotManager {
     }
 
     /// Compares a directory in a snapshot with one in the snapshot that a branch of the same zone starts from.
-    #[doc(hidden)]
     pub fn diff_subtree(
         &self,
         snapshot: &Selector,

@@ -43,7 +43,6 @@ impl SnapshotManager {
     }
 
     /// Merges a branch, unless `may_continue` ends the wait for its hooks.
-    #[doc(hidden)]
     pub fn merge_while(
         &self,
         branch: &str,

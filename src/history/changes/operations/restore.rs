@@ -63,19 +63,16 @@ impl SnapshotManager {
     }
 
     /// Undoes a run as [`SnapshotManager::undo`] does. With its log, it also separates the changes within a file.
-    #[doc(hidden)]
     pub fn undo_run(&self, request: &UndoRequest<'_>, details: RunDetails<'_>) -> Result<UndoReport> {
         self.run_undo(request, details, None, false)
     }
 
     /// Undoes a run, and where its changes conflict with those of others, takes what it found.
-    #[doc(hidden)]
     pub fn force_undo_run(&self, request: &UndoRequest<'_>, details: RunDetails<'_>) -> Result<UndoReport> {
         self.run_undo(request, details, None, true)
     }
 
     /// Takes back a step or some hunks of a run, always as a three-way undo.
-    #[doc(hidden)]
     pub fn revert(
         &self,
         request: &UndoRequest<'_>,
@@ -111,14 +108,12 @@ impl SnapshotManager {
     }
 
     /// Returns the files of a snapshot.
-    #[doc(hidden)]
     pub fn files_of(&self, snapshot: &Selector) -> Result<impl crate::rules::Files + use<>> {
         let (timeline, found) = self.catalog.find_snapshot(snapshot)?;
         self.snapshot_view(&timeline, &found).map_err(|error| self.catalog.error("read the snapshot", error))
     }
 
     /// Returns the live files of a snapshot's directory.
-    #[doc(hidden)]
     pub fn live_files_of(&self, snapshot: &Selector) -> Result<impl crate::rules::Files + use<>> {
         let (timeline, found) = self.catalog.find_snapshot(snapshot)?;
         let home = timeline

@@ -18,7 +18,6 @@ use crate::rules::ignore::IgnoreRules;
 use crate::rules::outputs::BuildOutputs;
 
 /// What has changed in the zone while a member was away.
-#[doc(hidden)]
 pub struct ZoneChanges {
     /// When the two sides were last known to be equal.
     pub since: Timestamp,

@@ -13,7 +13,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
 pub use self::offline::LockedDuringMerge;
 pub use self::offline::OfflineLocks;
 use self::releases::Releases;

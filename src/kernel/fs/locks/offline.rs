@@ -68,7 +68,6 @@ impl Drop for LockedDuringMerge<'_> {
 
 impl<'a> OfflineLocks<'a> {
     /// Prepares the locks of a zone for the merge of its offline changes.
-    #[doc(hidden)]
     pub fn begin_merge(&self, index: ZoneIndex) -> LockedDuringMerge<'a> {
         // A lock that is missing from the list below finds the zone merging.
         self.0.held.returns.change(|state| state.merging.insert(index));

@@ -28,7 +28,6 @@ const LAST_EPOCH: SnapshotId = SnapshotId(u64::MAX);
 /// been deleted since, it also passes the later ones. It may pass a value twice.
 ///
 /// It misses a value whose inode's value has been pruned from all of these epochs.
-#[doc(hidden)]
 pub fn visit_values_saved_in(
     zone: &dyn Zone,
     epochs: Range<SnapshotId>,

@@ -135,7 +135,6 @@ impl Needs {
 }
 
 /// Returns the keys of the values that `command` would save, if there are some and no snapshot has their files.
-#[doc(hidden)]
 pub fn unneeded_history_of(zone: &dyn Zone, command: &Command) -> Result<Option<Vec<Bytes>>> {
     let Some(mut needs) = Needs::of(zone, &|_| true)? else { return Ok(None) };
     read(zone, |state| {

@@ -67,15 +67,12 @@ pub struct DelegationStatus {
     /// Why changes were lost after they had been reported as done. The client then refuses all further ones.
     pub lost: Option<String>,
     /// How many requests calls have waited for.
-    #[doc(hidden)]
     #[serde(default)]
     pub round_trips: u64,
     /// How many files the client has the attributes of.
-    #[doc(hidden)]
     #[serde(default)]
     pub known_files: u64,
     /// Whether the server has yet to confirm changes that were reported as done.
-    #[doc(hidden)]
     #[serde(default)]
     pub has_unconfirmed: bool,
 }

@@ -54,13 +54,11 @@ pub struct KeptSummary {
 
 impl KeptSummary {
     /// Estimates the deleted and overwritten content that the stores still have.
-    #[doc(hidden)]
     pub fn old_bytes(&self) -> u64 {
         self.retained_bytes.saturating_add(self.dead_bytes.unwrap_or(0))
     }
 }
 
-#[doc(hidden)]
 impl Backups {
     /// The kept backups, oldest first.
     pub fn list(&self) -> Vec<ListedBackup> {

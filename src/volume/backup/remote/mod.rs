@@ -305,7 +305,6 @@ impl Backups {
     }
 
     /// The store that holds the backups.
-    #[doc(hidden)]
     pub fn store_id(&self) -> StoreId {
         self.parts.store.id
     }

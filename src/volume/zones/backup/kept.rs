@@ -32,7 +32,6 @@ use crate::volume::backup::repository::{BackupRepository, is_damage, temporary_f
 use crate::volume::data_dir::Layout;
 
 /// How long the last backup of a destroyed zone is kept.
-#[doc(hidden)]
 pub const KEEP_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
 /// A backup does not expire for this long after somebody has begun to restore it.
 const RESTORE_TIME: Duration = Duration::from_secs(24 * 3600);

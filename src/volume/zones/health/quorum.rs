@@ -107,7 +107,6 @@ pub fn quorum_advice(report: &ZoneReport) -> Option<String> {
 }
 
 /// Why `zone recover` would be wrong, if it would. The report must follow a probe of the members.
-#[doc(hidden)]
 pub fn recovery_obstacle(report: &ZoneReport) -> Option<String> {
     let name = &report.name;
     Some(match Quorum::of(report) {

@@ -140,7 +140,6 @@ impl Offline<'_> {
     }
 
     /// Returns the bytes of content that this node lacks, in a zone whose members all keep everything.
-    #[doc(hidden)]
     pub fn missing_bytes(&self, joined: &JoinedZone) -> Result<u64> {
         own_share::missing_bytes(joined).map_err(|error| self.engine.error("count a zone's content in", error))
     }

@@ -144,7 +144,6 @@ impl ZoneStores<'_> {
     }
 
     /// Lists the same backups with their verdicts.
-    #[doc(hidden)]
     pub fn judge_backups(&self, location: &StoreLocation) -> Result<Vec<JudgedBackup>> {
         self.archive(location).and_then(|archive| archive.judge()).map_err(in_store(location))
     }

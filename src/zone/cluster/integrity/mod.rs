@@ -13,7 +13,6 @@
 
 pub mod census;
 pub mod digests;
-#[doc(hidden)]
 pub mod own_share;
 pub(crate) mod presence;
 pub mod released_grants;

@@ -43,7 +43,6 @@ pub fn pin_key(id: MemberId) -> String {
 }
 
 /// Key at which a member's services announce their record store.
-#[doc(hidden)]
 pub fn record_store_key(id: MemberId) -> String {
     format!("record-store/{id}")
 }

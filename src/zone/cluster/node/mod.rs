@@ -58,10 +58,8 @@ pub use crate::cluster::rpc::{NamedChange, WatchEvent};
 pub use change_paths::PathChange;
 pub use failed::FailedZone;
 pub use joined::{Delegation, JoinedZone, MemberStatus, ZoneReport};
-#[doc(hidden)]
 pub use orphans::upload_key;
 pub use probe::Probe;
-#[doc(hidden)]
 pub use probe::is_quorum_stalled;
 pub use rejected::Rejections;
 pub use stored::{StoredZone, stored_zones};
@@ -115,13 +113,11 @@ pub trait Listeners: Send + Sync {
     fn in_use(&self, index: ZoneIndex, inodes: &[Ino], at_most: Duration) -> Option<Vec<Ino>>;
 
     /// Returns this node's access to the stores of its zones.
-    #[doc(hidden)]
     fn objects(&self) -> Option<Arc<dyn ObjectAccess>> {
         None
     }
 
     /// Returns the content of all members, as programs read it.
-    #[doc(hidden)]
     fn content(&self) -> Option<Arc<dyn ContentStore>> {
         None
     }
@@ -132,7 +128,6 @@ pub trait Listeners: Send + Sync {
     }
 
     /// Returns the allocator's free memory to the operating system.
-    #[doc(hidden)]
     fn release_free_memory(&self) {}
 }
 
@@ -312,7 +307,6 @@ impl ZoneNode {
     }
 
     /// Returns the acknowledged changes that zones have rejected, and that the user has not deleted yet.
-    #[doc(hidden)]
     pub fn rejections(&self) -> Rejections {
         self.rejected.rejections()
     }
@@ -507,7 +501,6 @@ impl ZoneNode {
     }
 
     /// Compares the replicas that joining would bring with the room for them. The invitation stays valid.
-    #[doc(hidden)]
     pub fn join_space(&self, invite: &Invite) -> Result<JoinSpace> {
         let client = JoinClient::invited(invite, self.parts.clock.clone(), self.handle.clone(), Timing::default());
         let needed_bytes = self.handle.block_on(client.replica_bytes(invite)).map_err(|error| join_error(&error))?;
@@ -554,7 +547,6 @@ impl ZoneNode {
     }
 
     /// Waits until this node has caught up with a zone that it is joining, and is a voter.
-    #[doc(hidden)]
     pub fn finish_join(&self, joined: &Arc<JoinedZone>) -> Result<()> {
         let problem = match catch_up::wait(joined, self.parts.reached_within) {
             Ok(()) => return Ok(()),
@@ -613,7 +605,6 @@ impl ZoneNode {
     }
 
     /// Leaves a zone as [`ZoneNode::leave`] does, and treats last copies as given.
-    #[doc(hidden)]
     pub fn leave_with(&self, joined: &Arc<JoinedZone>, last_copies: LastCopies) -> Result<()> {
         if last_copies == LastCopies::Keep {
             removal_checks::check_not_diverged(joined)?;

@@ -192,7 +192,6 @@ async fn free(joined: &Arc<JoinedZone>, tracker: &mut Tracker, applied: u64) -> 
 }
 
 /// The `sys` key under which a member names the unnamed file that it uploads its merge into.
-#[doc(hidden)]
 pub fn upload_key(member: u64) -> String {
     format!("offline/upload/{member}")
 }

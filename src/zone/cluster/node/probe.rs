@@ -109,7 +109,6 @@ impl ZoneNode {
 
 /// Whether so many members have no room for log entries that nothing can commit, although a quorum may respond. It asks
 /// the members, so it must not be called from a task.
-#[doc(hidden)]
 pub fn is_quorum_stalled(joined: &JoinedZone) -> bool {
     let probes = joined.block_on(probe_others(joined));
     let is_stalled = |probe: &Probe| matches!(probe, Probe::Reachable(Some(health)) if health.is_stalled);

@@ -56,7 +56,6 @@ pub struct RejectedDir {
 }
 
 /// What a node has of rejected changes.
-#[doc(hidden)]
 pub struct Rejections {
     /// The directory that has a subdirectory for each rejection.
     pub path: PathBuf,

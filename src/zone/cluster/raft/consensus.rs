@@ -80,7 +80,6 @@ pub trait Consensus: Send + Sync {
     fn pledge(&self, member: MemberId) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>>;
 
     /// Whether a quorum has acknowledged a request that this member sent as its leader at or after `time`.
-    #[doc(hidden)]
     fn has_led_since(&self, time: tokio::time::Instant) -> bool {
         let _ = time;
         false

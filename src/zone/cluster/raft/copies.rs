@@ -31,19 +31,16 @@ pub trait Copies: Send + Sync {
     fn begin(&self, spans: Vec<Span>) -> Copying;
 
     /// Hints that [`Copies::begin`] will soon be called with all of `spans`. It never blocks or reads the zone's state.
-    #[doc(hidden)]
     fn send_ahead(&self, _spans: Vec<Span>) {}
 
     /// Fails with [`nexus_kernel::Error::NoSpace`] if new content needs a replica, and all members that could take one are
     /// full. It asks them only if that was so when they were last heard of.
-    #[doc(hidden)]
     fn check_room(&self) -> Result<()> {
         Ok(())
     }
 
     /// About how much content can be replicated in a second. Whoever has to wait for earlier writes, as a lock does, waits
     /// for a few times this much, so no stage collects more for one commit.
-    #[doc(hidden)]
     fn batch_bytes(&self) -> u64 {
         u64::MAX
     }
@@ -57,7 +54,6 @@ pub trait Copies: Send + Sync {
 
     /// Returns the bytes of `spans`, encoded for a log entry, if committing that entry can take the place of
     /// [`Copies::begin`].
-    #[doc(hidden)]
     fn inline(&self, spans: &[Span]) -> Result<Option<Bytes>> {
         let _ = spans;
         Ok(None)

@@ -86,7 +86,6 @@ pub trait Link: Send + Sync {
     fn is_gone(&self) -> BoxFuture<'static, bool>;
 
     /// Whether the member's machine accepts a new connection at once. Returns `false` if the transport cannot tell.
-    #[doc(hidden)]
     fn is_listening(&self) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(false))
     }

@@ -61,13 +61,11 @@ pub use quiescence::{ProcessId, QuiesceOffer, Quiescence, QuiescenceConfig, Time
 pub(crate) use read::outage::is_in_contact;
 pub(crate) use saves::{MAX_KEPT_BYTES, OldText, Recovery, SaveHost, Users};
 pub use settings::Settings;
-#[doc(hidden)]
 pub use settings::local_owner::Account;
 pub(crate) use state::budget::SharedMemory;
 pub(crate) use state::check::CHECK_KEY;
 pub(crate) use state::listener::RejectedChanges;
 pub use state::listener::{Change, Listener, NoopListener};
-#[doc(hidden)]
 pub use state::proposers::journal_proposer;
 pub use state::replica::{AppliedState, Metastores, Replica, ReplicaConfig};
 pub use state::settings::{ZoneIds, ZoneMode, ZoneSettings};

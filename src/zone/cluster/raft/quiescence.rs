@@ -166,7 +166,6 @@ impl Quiescence {
     }
 
     /// Whether the group waits for its turn to look for a quorum.
-    #[doc(hidden)]
     pub fn is_parked(&self) -> bool {
         self.parked_since().is_some()
     }

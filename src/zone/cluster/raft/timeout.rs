@@ -25,13 +25,11 @@ impl QuorumTimeout {
     }
 
     /// Whether a change fails without waiting if the quorum is known to be out of reach.
-    #[doc(hidden)]
     pub fn fails_in_outage(&self) -> bool {
         self.fails_in_outage.load(Ordering::Relaxed)
     }
 
     /// Sets [`QuorumTimeout::fails_in_outage`] for future changes.
-    #[doc(hidden)]
     pub fn set_fails_in_outage(&self, fails: bool) {
         self.fails_in_outage.store(fails, Ordering::Relaxed);
     }

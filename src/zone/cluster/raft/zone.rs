@@ -61,7 +61,6 @@ pub struct RaftZoneConfig {
     /// and it can be changed at any time.
     pub may_be_alone: Arc<AtomicBool>,
     /// Whether the changes to an open file commit when it is closed. It overrides `may_be_alone`, and is shared likewise.
-    #[doc(hidden)]
     pub commits_on_close: Arc<AtomicBool>,
 }
 
@@ -228,7 +227,6 @@ impl RaftZone {
     }
 
     /// Whether a file whose changes were rejected is still open. Only this process knows that its handle must fail.
-    #[doc(hidden)]
     pub fn has_rejected_writers(&self) -> bool {
         self.on_close.has_rejected_writers()
     }
@@ -263,13 +261,11 @@ impl RaftZone {
     }
 
     /// The bytes of the writes that this node has acknowledged and not yet committed.
-    #[doc(hidden)]
     pub fn buffered_bytes(&self) -> u64 {
         self.behind.bytes()
     }
 
     /// About how much content this member can replicate in a second.
-    #[doc(hidden)]
     pub fn batch_bytes(&self) -> u64 {
         self.proposals.copies().batch_bytes()
     }
@@ -327,7 +323,6 @@ impl RaftZone {
     }
 
     /// Whether changes fail without waiting while the quorum is out of reach.
-    #[doc(hidden)]
     pub fn fails_in_outage(&self) -> bool {
         self.config.patience.fails_in_outage()
     }
@@ -344,7 +339,6 @@ impl RaftZone {
     }
 
     /// Whether reads have waited for entries that this member has still not applied.
-    #[doc(hidden)]
     pub fn is_behind(&self) -> bool {
         self.barrier().is_behind()
     }

@@ -19,7 +19,6 @@ pub(crate) mod replica_cleanup;
 pub(crate) mod replica_repair;
 pub(crate) mod replica_store;
 pub(crate) mod replicator;
-#[doc(hidden)]
 pub mod room;
 mod sent_ahead;
 pub(crate) mod serving;
@@ -28,9 +27,7 @@ mod shortfall;
 pub(crate) mod sources;
 mod transfer_window;
 
-#[doc(hidden)]
 pub use replica_cleanup::dead_bytes as dead_replica_bytes;
-#[doc(hidden)]
 pub use replica_store::{FileFault, ReplicaCheck};
 pub use replica_store::{Part, Ranges, ReplicaStore};
 pub use shared_content::SharedContent;

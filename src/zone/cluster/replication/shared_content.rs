@@ -188,13 +188,11 @@ impl SharedContent {
     }
 
     /// Returns this node's copies of other members' blobs, while the node runs.
-    #[doc(hidden)]
     pub fn replica_store(&self) -> Option<Arc<ReplicaStore>> {
         Some(self.node.get()?.upgrade()?.replica_store.clone())
     }
 
     /// Fills `buf` from other members' copies of one of this node's blobs. Returns whether they have all of it.
-    #[doc(hidden)]
     pub fn read_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> bool {
         let Some(node) = self.node.get().and_then(Weak::upgrade) else { return false };
         let Ok(sources) = Sources::of(&node, blob, self.failures.clone()) else { return false };

@@ -30,7 +30,6 @@ pub use peer::{
     PeerAuthorizer, PeerHealth, Proposal, Query, QueryAnswer, Resolved, RpcError, RpcFuture, SnapshotHead,
     TransferLeader, VoteReply, VoteRequest, WatchEvent, ZoneAddress,
 };
-#[doc(hidden)]
 pub use peer::{ContentCheck, Padded};
 pub use refusals::{Reason, Refusals};
 pub use server::{Limits, ServedZones, Server, ServerParts};

@@ -113,7 +113,6 @@ pub struct BlobRange {
 }
 
 /// Consecutive bytes of a blob, some of which may only be padding.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Padded {
     /// The bytes.
@@ -253,34 +252,24 @@ pub struct PeerHealth {
     /// Bytes that it wrote and that have fewer copies than the zone requires.
     pub under_replicated_bytes: u64,
     /// Changes when it restarts, and when it finds or repairs damage in its content. 0 before release 0.3.0.
-    #[doc(hidden)]
     pub inventory_version: u64,
     /// Bytes of the zone of which its last census found no copy on any member.
-    #[doc(hidden)]
     pub lost_bytes: u64,
     /// Bytes that it has, but does not serve until its operator allows it.
-    #[doc(hidden)]
     pub withheld_bytes: u64,
     /// Whether it takes no more copies of existing content, to leave room for new writes.
-    #[doc(hidden)]
     pub refuses_copies: bool,
     /// Whether it is back from offline work, but has not merged that yet.
-    #[doc(hidden)]
     pub is_merging: bool,
     /// Whether it has no room for a log entry that it has received. Unknown before release 0.5.0.
-    #[doc(hidden)]
     pub is_stalled: bool,
     /// The number of log entries in the last state that it has hashed for a comparison, or 0.
-    #[doc(hidden)]
     pub digest_index: u64,
     /// That state's digest.
-    #[doc(hidden)]
     pub digest: u64,
     /// Whether its own requests to the node that asked get no response.
-    #[doc(hidden)]
     pub cannot_reach_caller: bool,
     /// The leader that it hears from. A leader names itself only while it hears from a quorum.
-    #[doc(hidden)]
     pub leader: Option<MemberId>,
 }
 
@@ -305,7 +294,6 @@ pub trait PeerAuthorizer: Send + Sync + 'static {
 
     /// Returns whether the zone's present members are known to have all of its content. A revoked caller is told, so
     /// that it can delete its copy.
-    #[doc(hidden)]
     fn check_content(&self, _zone: ZoneId) -> ContentCheck {
         ContentCheck::Unconfirmed
     }
@@ -401,7 +389,6 @@ pub trait Peer: Send + Sync + 'static {
     fn fetch_blob(&self, caller: Caller, range: BlobRange) -> RpcFuture<'_, BoxStream<Result<Bytes, RpcError>>>;
 
     /// Streams a range of a blob as [`Peer::fetch_blob`] does, but pads the parts that this node cannot serve.
-    #[doc(hidden)]
     fn fetch_padded(&self, caller: Caller, range: BlobRange) -> RpcFuture<'_, BoxStream<Result<Padded, RpcError>>> {
         Box::pin(
             async move { Ok(Box::pin(self.fetch_blob(caller, range).await?.map_ok(Padded::from)) as BoxStream<_>) },
@@ -409,7 +396,6 @@ pub trait Peer: Send + Sync + 'static {
     }
 
     /// Streams this node's state, as the chunks of a Raft snapshot.
-    #[doc(hidden)]
     fn fetch_state(&self, _caller: Caller) -> RpcFuture<'_, BoxStream<Result<Bytes, RpcError>>> {
         Box::pin(std::future::ready(Err(RpcError::Denied("this node does not send its state".into()))))
     }
@@ -428,7 +414,6 @@ pub trait Peer: Send + Sync + 'static {
     fn watch(&self, caller: Caller, from: Option<u64>) -> RpcFuture<'_, BoxStream<Result<WatchEvent, RpcError>>>;
 
     /// The bytes of replicas that a new member would get. The caller is unauthenticated, so it needs a valid token.
-    #[doc(hidden)]
     fn replica_bytes(&self, _zone: ZoneId, _token: Token) -> RpcFuture<'_, u64> {
         Box::pin(std::future::ready(Ok(0)))
     }

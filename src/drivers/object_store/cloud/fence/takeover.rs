@@ -57,7 +57,6 @@ impl ClaimRecord {
     }
 }
 
-#[doc(hidden)]
 impl Claimant {
     /// Makes the next claim a takeover by an owner whose blobs are numbered from `first_id` on.
     pub fn plan_takeover(&self, first_id: u64) -> Result<()> {
@@ -66,7 +65,6 @@ impl Claimant {
     }
 }
 
-#[doc(hidden)]
 impl CloudStore {
     /// The first id of the latest takeover, or 0.
     pub fn takeover_id(&self) -> Result<u64> {

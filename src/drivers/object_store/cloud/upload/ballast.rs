@@ -17,7 +17,6 @@ const BALLAST_BYTES: usize = 128 << 10;
 /// By this much it shrinks each time that it does not fit.
 const STEP_BYTES: usize = 8 << 10;
 
-#[doc(hidden)]
 impl CloudStore {
     /// Uploads the ballast, or as much of it as fits, unless the store has it.
     pub fn keep_ballast(&self) -> Result<()> {

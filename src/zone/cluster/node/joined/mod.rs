@@ -290,7 +290,6 @@ impl JoinedZone {
 
     /// Asks the other members whether this node was removed. Returns `true` if at least one says so and none disagrees.
     /// Must not be called from an async task.
-    #[doc(hidden)]
     pub fn confirm_removed(&self) -> bool {
         removal_detection::confirm_removed(self)
     }
@@ -351,13 +350,11 @@ impl JoinedZone {
     }
 
     /// Returns whether this node has turned out to be a copy or an older state of a member that has run since.
-    #[doc(hidden)]
     pub fn is_outdated(&self) -> bool {
         self.incarnations.is_outdated()
     }
 
     /// Returns the number of failed saves whose old text is not yet kept with the rejected changes.
-    #[doc(hidden)]
     pub fn waiting_texts(&self) -> usize {
         self.zone.unfinished.waiting_texts()
     }
@@ -378,13 +375,11 @@ impl JoinedZone {
     }
 
     /// Returns the writer id in the ids of the zone's objects, if the zone has a store.
-    #[doc(hidden)]
     pub fn store_writer(&self) -> Option<u32> {
         self.zone.replica().settings().store_writer
     }
 
     /// Returns whether a blob is an object in this zone's store.
-    #[doc(hidden)]
     pub fn has_object(&self, blob: BlobId) -> bool {
         blob.is_zone_object() && self.store_writer() == Some(blob.origin().0)
     }
@@ -481,14 +476,12 @@ impl JoinedZone {
     }
 
     /// Returns the member without which too many voters behind NAT would be cut off, if there is one.
-    #[doc(hidden)]
     pub fn critical_forwarder(&self) -> Option<MemberId> {
         let voters = self.zone.group().status().membership.voters.into_iter().flatten().collect();
         self.links.tunnels().topology().critical_forwarder(&voters)
     }
 
     /// Returns how far the clock of each recently probed member is ahead of this node's.
-    #[doc(hidden)]
     pub fn clock_offsets_ms(&self) -> BTreeMap<MemberId, i64> {
         let round = self.probes.latest();
         let mut offsets = BTreeMap::new();
@@ -505,7 +498,6 @@ impl JoinedZone {
 
     /// Probes the members that store files, and returns the name of one that responds but cannot connect to this node.
     /// Must not be called from an async task.
-    #[doc(hidden)]
     pub fn one_way_member(&self) -> Option<String> {
         let probes = self.block_on(probe_others(self));
         for (id, about) in self.zone.group().status().membership.members {

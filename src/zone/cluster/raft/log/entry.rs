@@ -72,7 +72,6 @@ pub struct Membership {
 
 impl Membership {
     /// A member's name, with its id if another has the same name, as two daemons on one host do.
-    #[doc(hidden)]
     pub fn distinct_name(&self, id: MemberId) -> String {
         let Some(Member { name, .. }) = self.members.get(&id) else { return id.to_string() };
         let is_ambiguous = self.members.iter().any(|(other, member)| *other != id && member.name == *name);

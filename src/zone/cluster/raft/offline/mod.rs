@@ -38,7 +38,6 @@ pub trait LocalBranch: Zone {
     fn adopt(&self, command: &Command) -> Result<Outcome>;
 
     /// Records the sequence numbers of the changes in flight whose callers are about to be told of success.
-    #[doc(hidden)]
     fn record_acknowledged(&self, _seqs: Vec<u64>) {}
 }
 
@@ -80,7 +79,6 @@ impl<'a> Switch<'a> {
     }
 
     /// Whether this member must go offline although it has a quorum, because only a merge can save its changes.
-    #[doc(hidden)]
     pub fn needs_merge(&self) -> bool {
         self.proposals.branch_point.lock().is_some()
     }
@@ -97,7 +95,6 @@ impl<'a> Switch<'a> {
 
     /// Whether this member is offline but still applies the log, as after `zone offline`. Uploads and compactions then
     /// go on moving the content that its branch needs.
-    #[doc(hidden)]
     pub fn follows_log_offline(&self) -> bool {
         self.is_offline() && self.is_in_contact()
     }
@@ -110,7 +107,6 @@ impl<'a> Switch<'a> {
     }
 
     /// Whether any of this member's proposals awaits its result.
-    #[doc(hidden)]
     pub fn has_proposals(&self) -> bool {
         self.replica.pending.floor() < self.replica.pending.next_seq()
     }
@@ -122,7 +118,6 @@ impl<'a> Switch<'a> {
 
     /// Whether a quorum responds within `timeout`, and its changes reach this member. Behind a firewall, a member can
     /// send requests and yet never learn their results.
-    #[doc(hidden)]
     pub fn is_connected(&self, timeout: Duration) -> bool {
         let Some(entries) = self.probe(timeout) else { return false };
         let is_current = || entries == 0 || self.replica.wait_applied(entries - 1, timeout);
@@ -275,7 +270,6 @@ impl<'a> Switch<'a> {
     }
 
     /// Returns the first of the commands `seqs` of the process `session` that is known to have failed or been withdrawn.
-    #[doc(hidden)]
     pub fn first_failure(&self, session: u64, seqs: &[u64]) -> Result<Option<u64>> {
         let record = self.session_record()?;
         Ok(seqs.iter().copied().find(|seq| record.answer(session, *seq).is_some_and(|errno| errno != 0)))

@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 const FILE: &str = "owner";
 
 /// A user and a group.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Account {
     /// The user's id.

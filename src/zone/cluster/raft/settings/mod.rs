@@ -58,13 +58,11 @@ impl Settings<'_> {
     }
 
     /// The local user and group that stand for the zone's owner on this member, if it has chosen any.
-    #[doc(hidden)]
     pub fn local_owner(&self) -> Option<Account> {
         self.local_owner.get().map(|choice| choice.local)
     }
 
     /// Chooses who stands for the present owner of the zone's root on this member. It needs no quorum.
-    #[doc(hidden)]
     pub fn set_local_owner(&self, local: Option<Account>) -> Result<()> {
         let root = self.replica.state().inode(Ino::ROOT)?;
         let root = root.ok_or_else(|| Error::Unavailable("this node has none of the zone's files".into()))?;
@@ -73,7 +71,6 @@ impl Settings<'_> {
     }
 
     /// Makes the choice of the enclosing zone on this member, unless this zone has one. Both have the same stored ids.
-    #[doc(hidden)]
     pub fn inherit_local_owner(&self, outer: &Settings<'_>) -> Result<()> {
         match outer.local_owner.get() {
             Some(choice) if self.local_owner.get().is_none() => self.local_owner.set(Some(choice)),
@@ -87,7 +84,6 @@ impl Settings<'_> {
     }
 
     /// Fails unless every member can take part in a zone with a store.
-    #[doc(hidden)]
     pub fn check_store_support(&self) -> Result<()> {
         self.check_members(ZoneSettings { store_writer: Some(0), ..ZoneSettings::default() })
     }

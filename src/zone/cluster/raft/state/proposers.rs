@@ -23,7 +23,6 @@ fn key(entry: u64) -> Key {
 }
 
 /// The name of the member that has proposed an entry of the journal, if this replica knows it.
-#[doc(hidden)]
 pub fn journal_proposer(state: &dyn MetaRead, entry: u64) -> Result<Option<String>> {
     Ok(state.get(Table::Sys, &key(entry))?.map(|name| String::from_utf8_lossy(&name).into_owned()))
 }

@@ -78,7 +78,6 @@ impl ReplicaStore {
     }
 
     /// Loads the copies of `zones` to check them, which then changes none of them.
-    #[doc(hidden)]
     pub fn open_to_check(disk: Arc<dyn Disk>, root: PathBuf, zones: &[ZoneIndex]) -> Result<ReplicaStore> {
         Ok(ReplicaStore { is_read_only: true, ..ReplicaStore::open(disk, root, zones)? })
     }
@@ -168,7 +167,6 @@ impl ReplicaStore {
     }
 
     /// Verifies a range of the copy held for `zone`. What is damaged counts as absent from then on.
-    #[doc(hidden)]
     pub fn scrub(&self, zone: ZoneIndex, blob: BlobId, range: Range<u64>) -> Result<ReplicaCheck> {
         let mut check = ReplicaCheck::default();
         if let Some(file) = self.existing_file((zone, blob))? {
@@ -180,7 +178,6 @@ impl ReplicaStore {
     }
 
     /// Returns the ranges of a zone's copies that have been found damaged and have not been stored again.
-    #[doc(hidden)]
     pub fn damaged(&self, zone: ZoneIndex) -> Result<BTreeMap<BlobId, Vec<Range<u64>>>> {
         let mut damaged = BTreeMap::new();
         for blob in self.damage.blobs(zone) {
@@ -193,7 +190,6 @@ impl ReplicaStore {
     }
 
     /// Returns a counter that grows whenever damage to a copy is found or repaired.
-    #[doc(hidden)]
     pub fn damage_events(&self) -> u64 {
         self.damage.events()
     }

@@ -226,7 +226,6 @@ impl RaftZone {
     ///
     /// `changed_by_others` lists at least the inodes that have got other members' text. `late_commits` were changed in
     /// flight when this member went offline. A colleague may have saved over those, so this member's versions are held.
-    #[doc(hidden)]
     pub fn mark_late_text(
         &self,
         branch: &dyn Zone,
@@ -259,7 +258,6 @@ impl RaftZone {
     }
 
     /// Tells the other members that this one's changes to these inodes were acknowledged offline, and committed later.
-    #[doc(hidden)]
     pub fn announce_late_commits(&self, inodes: &BTreeSet<Ino>) -> Result<()> {
         if inodes.is_empty() {
             return Ok(());
@@ -270,7 +268,6 @@ impl RaftZone {
     }
 
     /// Has all held texts compared with their successors. Call it whenever programs begin to see another state.
-    #[doc(hidden)]
     pub fn review_late_text(&self) {
         self.unfinished.holds.make_all_due();
         self.unfinished.wake.notify_one();
