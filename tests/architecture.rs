@@ -1,6 +1,6 @@
 //! Checks the dependency rules: crates import only downwards, from the daemon to the kernel; the kernel needs no driver
 //! and no server library; and modules have no import cycles.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "test helpers fail by panicking")]
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "test helpers fail by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -164,6 +164,9 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ),
 ];
 
+/// The folders with crates, from the top. A crate imports only from its own folder and from later ones.
+const FOLDERS: [&str; 8] = ["integration", "python", "cli", "fuse", "server", "sandbox", "src", "proto"];
+
 /// Crates that the kernel must never need.
 const FOREIGN_TO_KERNEL: [&str; 8] =
     ["redb", "openraft", "fuser", "tonic", "tokio", "object_store", "rusqlite", "redis"];
@@ -247,12 +250,16 @@ fn the_tests_use_all_that_cargo_build_compiles() {
     assert!(unused.is_empty(), "add the tests' features of these to integration/fuzz/Cargo.toml: {unused:#?}");
 }
 
+fn read_manifest(path: &Path) -> toml::Table {
+    std::fs::read_to_string(path).unwrap().parse().unwrap()
+}
+
 /// The manifest of every member of the workspace, by package name.
 fn members() -> BTreeMap<String, toml::Table> {
-    let read = |path: &Path| std::fs::read_to_string(path).unwrap().parse::<toml::Table>().unwrap();
-    let workspace = read(&root().join("Cargo.toml"));
+    let workspace = read_manifest(&root().join("Cargo.toml"));
     let listed = workspace["workspace"]["members"].as_array().unwrap();
-    let manifests = listed.iter().map(|member| read(&root().join(member.as_str().unwrap()).join("Cargo.toml")));
+    let manifests =
+        listed.iter().map(|member| read_manifest(&root().join(member.as_str().unwrap()).join("Cargo.toml")));
     manifests.map(|manifest| (manifest["package"]["name"].as_str().unwrap().to_owned(), manifest)).collect()
 }
 
@@ -282,6 +289,25 @@ fn imports_point_one_way() {
     assert!(imports(&members["nexus"]).len() >= 5, "the check reads manifests");
 }
 
+#[test]
+fn each_folder_imports_only_from_those_below_it() {
+    let workspace = read_manifest(&root().join("Cargo.toml"));
+    let mut ranks = BTreeMap::new();
+    for member in workspace["workspace"]["members"].as_array().unwrap() {
+        let path = member.as_str().unwrap();
+        let manifest = read_manifest(&root().join(path).join("Cargo.toml"));
+        let name = manifest["package"]["name"].as_str().unwrap().to_owned();
+        let folder = if path == "." { "src" } else { path.split('/').next().unwrap() };
+        let rank = FOLDERS.iter().position(|known| *known == folder);
+        ranks.insert(name, rank.unwrap_or_else(|| panic!("{folder} needs a place in FOLDERS")));
+    }
+    // The program's `main` is in fuse/, so that `cargo install --path fuse` installs it.
+    for (name, manifest) in members().iter().filter(|(name, _)| *name != "nexus-fuse") {
+        let above: Vec<_> = imports(manifest).into_iter().filter(|import| ranks[import] < ranks[name]).collect();
+        assert!(above.is_empty(), "{name} in {}/ imports {above:?} from a folder above it", FOLDERS[ranks[name]]);
+    }
+}
+
 /// Only the root crate may choose drivers. The crates above it see only traits. The bucket file system is itself a
 /// driver of `FileSystem`, built on the bucket client, the history crate opens branches, which are zones, and the fuzz
 /// targets are tests.
@@ -303,7 +329,7 @@ const LAYERED_DIRECTORIES: &[&str] = &[
     "src",
     "src/config",
     "src/volume",
-    "server/cli",
+    "cli",
     "fuse/mount/daemon",
     "fuse/mount/daemon/handover",
     "fuse/mount/daemon/mounts",
@@ -431,7 +457,7 @@ fn cycles(mut graph: ImportGraph) -> ImportGraph {
 
 #[test]
 fn only_the_known_modules_of_any_crate_import_each_other() {
-    let workspace: toml::Table = std::fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
+    let workspace = read_manifest(&root().join("Cargo.toml"));
     let members = workspace["workspace"]["members"].as_array().unwrap();
     let is_product = |member: &&str| !member.starts_with("integration") && !member.starts_with("scripts");
     for member in members.iter().map(|member| member.as_str().unwrap()).filter(is_product) {

@@ -19,7 +19,7 @@ use nexus_mount::remote::RemoteOptions;
 /// A list of one release, or those of all.
 macro_rules! recorded {
     ($release:literal, $name:literal) => {
-        include_str!(concat!("../../../integration/compat/", $release, "/", $name))
+        include_str!(concat!("../../integration/compat/", $release, "/", $name))
     };
     ($name:literal) => {
         concat!(
@@ -108,7 +108,7 @@ fn json_keys_that_appear_only_in_rare_states_are_kept() {
 
 #[test]
 fn every_rpc_is_still_declared() {
-    let declared = [include_str!("../../../proto/zone_api.proto"), include_str!("../../../proto/zone_transport.proto")];
+    let declared = [include_str!("../../proto/zone_api.proto"), include_str!("../../../proto/zone_transport.proto")];
     for rpc in recorded!("de83ad5", "rpcs.txt").lines() {
         assert!(declared.iter().any(|file| file.contains(rpc)), "{rpc}");
     }
@@ -132,9 +132,9 @@ fn declarations(text: &str) -> BTreeSet<String> {
 #[test]
 fn every_rpc_and_field_keeps_its_name_type_and_number() {
     let current = declarations(concat!(
-        include_str!("../../../proto/fs.proto"),
-        include_str!("../../../proto/zone_api.proto"),
-        include_str!("../../../proto/zone_transport.proto")
+        include_str!("../../proto/fs.proto"),
+        include_str!("../../proto/zone_api.proto"),
+        include_str!("../../proto/zone_transport.proto")
     ));
     let mut missing = declarations(concat!(
         recorded!("cdc5c94e", "protocols.txt"),

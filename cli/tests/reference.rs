@@ -19,8 +19,8 @@ const UPDATE: &str = "UPDATE_REFERENCE";
 
 fn check_page(name: &str, body: &str) {
     let regenerate = format!("{UPDATE}=1 cargo test -p nexus-cli --lib reference");
-    let page = format!("<!-- Generated from the source by server/cli/tests/reference.rs: {regenerate} -->\n\n{body}");
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference").join(name);
+    let page = format!("<!-- Generated from the source by cli/tests/reference.rs: {regenerate} -->\n\n{body}");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(name);
     if std::env::var_os(UPDATE).is_some() {
         std::fs::write(&path, &page).unwrap();
     }

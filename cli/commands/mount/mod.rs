@@ -492,7 +492,7 @@ mod tests {
             assert!(!error.contains("unknown"), "{error}");
         }
         // Every released option that has an effect. The others are opposites, or are only meant for mount(8).
-        let released = include_str!("../../../../integration/compat/de83ad5/mount-options.txt");
+        let released = include_str!("../../../integration/compat/de83ad5/mount-options.txt");
         let opposites = ["atime", "norelatime", "nostrictatime", "diratime", "exec", "suid", "dev", "async"];
         for option in released.split_whitespace().filter(|option| parse(option) != parse("")) {
             let name = option.split('=').next().unwrap();
