@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 
+use nexus_git_syntax::{Item, ItemKind, config_items};
 use nexus_history::rules::path::{file_name, names};
-use nexus_services::git_syntax::{Item, ItemKind, config_items};
 use serde::{Deserialize, Serialize};
 
 /// Each key has a copy of its section's names.

@@ -4,11 +4,11 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
+use nexus_git_syntax::Pointer;
 use nexus_history::rules::path::{self, join};
 use nexus_hostfs::{LINKED_GIT_DIR, shown_path};
 use nexus_services::RawPath;
 use nexus_services::api::Redaction;
-use nexus_services::git_syntax::Pointer;
 use serde::{Deserialize, Serialize};
 
 /// The run that holds some changes. It is stored with them, since they outlast the run's own record.

@@ -1,7 +1,6 @@
 //! Services: optional components that are loaded and unloaded while a volume is open. They depend only on the kernel
 //! crate, never on a particular driver or kind of zone. docs/internals/services.md explains the built-in ones.
 
-pub mod git_syntax;
 mod grant_keeper;
 mod merge_guard;
 mod raw_path;

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use nexus_services::git_syntax::{Pointer, config_value};
+use nexus_git_syntax::{Pointer, config_value};
 use rustix::fs::FileType;
 
 use crate::machine::Machine;

@@ -6,10 +6,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use nexus_client::notice::shell_word;
+use nexus_git_syntax::config_value;
 use nexus_kernel::util::text::Printable;
 use nexus_sandbox::Sandbox;
 use nexus_services::api::{DecodedScope, RawPath};
-use nexus_services::git_syntax::config_value;
 use rustix::fs::FileType;
 
 use super::git_link::GitLink;

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use memchr::memmem::Finder;
 use nexus_control::{RawPath, Reference, References};
+use nexus_git_syntax::{Pointer, config_value};
 use nexus_kernel::model::{Dentry, FileKind};
 use nexus_kernel::{FileId, NexusFs, Result};
-use nexus_services::git_syntax::{Pointer, config_value};
 
 /// The budget: entries that are visited, names that are listed, bytes that are read, and time, which a slow store needs.
 const MAX_VISITS: usize = 2000;

@@ -10,8 +10,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
 
 use gix_ignore::glob::Pattern;
+use nexus_git_syntax::{Pointer, config_value};
 use nexus_kernel::Result;
-use nexus_services::git_syntax::{Pointer, config_value};
 use parking_lot::Mutex;
 
 use super::filter::matches;

@@ -3,7 +3,7 @@
 //! These files are untrusted input, and lie in views that have no paths on the host. gix's crates for refs and for the
 //! index work on such paths, so the few formats that are needed are parsed here, within fixed bounds.
 //!
-//! Configuration files and `.git` files are parsed by `nexus_services::git_syntax`, which `--protect-git` shares.
+//! Configuration files and `.git` files are parsed by `nexus_git_syntax`, which `--protect-git` shares.
 
 pub mod checkouts;
 pub mod commits;

@@ -1,7 +1,7 @@
 //! [`WorkTree`]: where a working tree and its git directory are, and what it has checked out.
 
+use nexus_git_syntax::config_value;
 use nexus_kernel::Result;
-use nexus_services::git_syntax::config_value;
 
 use super::layout::common_dir;
 use super::refs::{self, HEAD};

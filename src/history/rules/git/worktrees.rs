@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use nexus_git_syntax::Pointer;
 use nexus_kernel::Result;
-use nexus_services::git_syntax::Pointer;
 use nexus_services::{UndoAction, UndoChange};
 
 use super::layout::common_dir;

@@ -15,9 +15,9 @@ use super::git_config::{MAX_INCLUDE_DEPTH, Named, Role, named_paths};
 use crate::agents::Rule;
 use crate::api::RuleRole;
 use crate::error::{Result, refused};
-use crate::git_syntax::Pointer;
 use crate::host::join;
 use crate::namespaces::escape;
+use nexus_git_syntax::Pointer;
 
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 /// The most entries of a hooks directory that are checked for links. Git knows fewer than 30 hooks.

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use crate::git_syntax::{ItemKind, config_items};
+use nexus_git_syntax::{ItemKind, config_items};
 
 /// Git's limit for nested includes.
 pub const MAX_INCLUDE_DEPTH: usize = 10;

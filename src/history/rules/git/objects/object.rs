@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::fmt;
 
 use gix_validate::path::component::{Mode, Options};
-use nexus_services::git_syntax::config_value;
+use nexus_git_syntax::config_value;
 use ring::digest;
 
 use crate::rules::Files;

@@ -21,8 +21,8 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use nexus_git_syntax::config_value;
 use nexus_kernel::{Error, Result};
-use nexus_services::git_syntax::config_value;
 
 pub use self::loose::{LooseRefs, edit_as_loose, is_shown_as_file};
 use self::record::{LogKey, Records};

@@ -1,7 +1,4 @@
-//! Parses git's configuration and pointer files, for all crates. Not a stable API.
-//!
-//! The rules for repositories are in `nexus-history`, under `rules/git/`. These parsers are here because `--protect-git`
-//! needs them too, and this crate cannot import that one.
+//! Parses git's configuration and pointer files. The rules for repositories are in `nexus-history`, under `rules/git/`.
 //!
 //! Nothing here reads a file or follows a path. A run may have written the text, so each caller bounds what it reads,
 //! and checks where a path leads.
