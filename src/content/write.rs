@@ -110,7 +110,7 @@ impl SegmentWriter {
         };
         let is_uncached = mounted.is_local() && is_large;
         let mut pieces = SmallVec::new();
-        let mut pins: SmallVec<[Pin; 2]> = SmallVec::new();
+        let mut pins: SmallVec<Pin, 2> = SmallVec::new();
         let mut done = 0u64;
         for part in data.chunks(self.max_slice_bytes) {
             let part_origin = match origin {

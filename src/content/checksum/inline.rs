@@ -93,7 +93,7 @@ impl InlineChecksums {
     /// Records the checksums of `data`, which has been written at `at`, and returns the checksum of all of it.
     pub fn note(&self, at: u64, data: &[u8]) -> u32 {
         let frame_log2 = self.state.lock().frame_log2;
-        let checksums: SmallVec<[RangeChecksum; 16]> = checksum_frames(at, data, 1 << frame_log2).collect();
+        let checksums: SmallVec<RangeChecksum, 16> = checksum_frames(at, data, 1 << frame_log2).collect();
         self.add(&checksums);
         checksums.iter().fold(0, |before, checksum| append(before, checksum.crc, checksum.len, frame_log2))
     }

@@ -22,7 +22,7 @@ pub struct Place {
 #[derive(Debug, Default)]
 pub struct Fill {
     tail: u64,
-    gaps: SmallVec<[(u64, u64); 4]>,
+    gaps: SmallVec<(u64, u64), 4>,
 }
 
 impl Fill {
@@ -79,7 +79,7 @@ impl Fill {
     }
 
     /// Removes and returns the gaps, so that later ranges start at or after the tail.
-    pub fn forget_gaps(&mut self) -> SmallVec<[(u64, u64); 4]> {
+    pub fn forget_gaps(&mut self) -> SmallVec<(u64, u64), 4> {
         std::mem::take(&mut self.gaps)
     }
 }

@@ -15,7 +15,7 @@ const MAX_RANGES: usize = 128;
 const MAX_SEGMENTS: usize = 64;
 
 /// The ranges of one segment, unordered. Adjacent ranges are merged.
-type Ranges = SmallVec<[(u64, u64); 4]>;
+type Ranges = SmallVec<(u64, u64), 4>;
 
 /// Ranges written, by segment.
 #[derive(Default)]

@@ -34,7 +34,7 @@ pub use quota::{QUOTA_VERSION, QuotaOp};
 pub use read_set::ReadSet;
 
 /// The bytes of a file name or attribute name.
-pub type SmallBytes = SmallVec<[u8; 32]>;
+pub type SmallBytes = SmallVec<u8, 32>;
 
 /// The type of file to create.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -192,7 +192,7 @@ pub enum Command {
     Write {
         ino: Ino,
         offset: u64,
-        pieces: SmallVec<[BlobSlice; 2]>,
+        pieces: SmallVec<BlobSlice, 2>,
         store: StoreId,
         kill_privileges: bool,
         now: Timestamp,
@@ -239,7 +239,7 @@ pub enum Command {
     /// Unmounts a zone, leaving an empty directory. Since version 3.
     UnmountZone { parent: Ino, name: SmallBytes, now: Timestamp },
     /// Writes at the end of the file as it is when the command is applied, for O_APPEND across nodes. Since version 4.
-    Append { ino: Ino, pieces: SmallVec<[BlobSlice; 2]>, store: StoreId, kill_privileges: bool, now: Timestamp },
+    Append { ino: Ino, pieces: SmallVec<BlobSlice, 2>, store: StoreId, kill_privileges: bool, now: Timestamp },
     /// Sets or removes the pause marker at [`crate::machine::PAUSED_KEY`] if its value is `expect`, and otherwise fails
     /// with [`Error::Conflict`]. While the marker exists, a replicated zone rejects changes to files with
     /// [`Error::Paused`]. Since version 5.
@@ -286,7 +286,7 @@ pub struct FileRange {
     /// The offset in the file.
     pub offset: u64,
     /// The blob slices that hold the data, in order.
-    pub pieces: SmallVec<[BlobSlice; 2]>,
+    pub pieces: SmallVec<BlobSlice, 2>,
 }
 
 /// An inode that lost a name.
@@ -409,7 +409,7 @@ impl Command {
     }
 
     /// Returns the inodes that the command names explicitly.
-    pub fn inodes(&self) -> SmallVec<[Ino; 2]> {
+    pub fn inodes(&self) -> SmallVec<Ino, 2> {
         match self {
             Command::Create { parent, .. }
             | Command::CreateUnnamed { parent, .. }
@@ -417,10 +417,10 @@ impl Command {
             | Command::RemoveDir { parent, .. }
             | Command::MountZone { parent, .. }
             | Command::MountFilled { parent, .. }
-            | Command::UnmountZone { parent, .. } => SmallVec::from_slice(&[*parent]),
+            | Command::UnmountZone { parent, .. } => SmallVec::from([*parent]),
             Command::Link { ino: one, parent: other, .. }
             | Command::Rename { parent: one, new_parent: other, .. }
-            | Command::Clone { from: one, to: other, .. } => SmallVec::from_slice(&[*one, *other]),
+            | Command::Clone { from: one, to: other, .. } => SmallVec::from([*one, *other]),
             Command::SetAttr { ino, .. }
             | Command::SetAtime { ino, .. }
             | Command::Write { ino, .. }
@@ -431,13 +431,13 @@ impl Command {
             | Command::RemoveXattr { ino, .. }
             | Command::Place { ino, .. }
             | Command::SetProtection { ino, .. }
-            | Command::SetLock { ino, .. } => SmallVec::from_slice(&[*ino]),
+            | Command::SetLock { ino, .. } => SmallVec::from([*ino]),
             Command::Fenced { command, .. } | Command::Authored { command, .. } => command.inodes(),
             Command::Journal(op) => match **op {
-                JournalOp::Written { ino, .. } => SmallVec::from_slice(&[ino]),
+                JournalOp::Written { ino, .. } => SmallVec::from([ino]),
                 _ => SmallVec::new(),
             },
-            Command::Reap { inos, .. } => SmallVec::from_slice(inos),
+            Command::Reap { inos, .. } => SmallVec::from(inos.as_slice()),
             Command::Relocate { moves, .. } => moves.iter().map(|relocation| relocation.ino).collect(),
             Command::Format { .. }
             | Command::SealBlob { .. }

@@ -12,7 +12,7 @@ use crate::ports::metastore::{MetaRead, Table};
 /// The extents of a file range.
 pub(super) struct Plan {
     /// File offsets and extents in ascending order, clipped to the requested range.
-    pub(super) runs: SmallVec<[(u64, Extent); 8]>,
+    pub(super) runs: SmallVec<(u64, Extent), 8>,
     /// The end of the resolved range. Anything before it that no run covers is a hole.
     pub(super) until: u64,
 }
@@ -103,7 +103,7 @@ fn parse(key: &[u8], value: &[u8]) -> Result<(u64, Extent)> {
     Ok((offset, extent))
 }
 
-fn push(runs: &mut SmallVec<[(u64, Extent); 8]>, offset: u64, extent: Extent) {
+fn push(runs: &mut SmallVec<(u64, Extent), 8>, offset: u64, extent: Extent) {
     if let Some((last_offset, last)) = runs.last_mut()
         && *last_offset + last.len == offset
         && last.continues_with(&extent)

@@ -230,7 +230,7 @@ impl NexusFs {
         if sinks.is_empty() || event.ours && sinks.len() == 1 && is_from_sink {
             return;
         }
-        let files = |inodes: &mut dyn Iterator<Item = Ino>| -> SmallVec<[FileId; 4]> {
+        let files = |inodes: &mut dyn Iterator<Item = Ino>| -> SmallVec<FileId, 4> {
             inodes.map(|ino| FileId::new(index, ino)).collect()
         };
         if let Some(patch) = if let Command::History(op) = event.command { op.patch() } else { None } {

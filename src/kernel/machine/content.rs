@@ -302,7 +302,7 @@ impl Txn<'_> {
 
     /// Returns, from a single scan, the last extent that ends at or before `start` and the extents that overlap
     /// `[start, end)` in descending order.
-    fn extents_and_before(&self, ino: Ino, start: u64, end: u64) -> Result<(Option<Placed>, SmallVec<[Placed; 4]>)> {
+    fn extents_and_before(&self, ino: Ino, start: u64, end: u64) -> Result<(Option<Placed>, SmallVec<Placed, 4>)> {
         let (mut before, mut touched, mut failed) = (None, SmallVec::new(), Ok(()));
         if start >= end {
             return Ok((before, touched));

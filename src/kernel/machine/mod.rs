@@ -47,7 +47,7 @@ pub struct Applied {
     /// Puts and deletes, with each key at most once, sorted by table and key.
     pub writes: Vec<(Table, Key, Option<Bytes>)>,
     /// The changed inodes in decoded form, for updating an inode cache.
-    pub inodes: SmallVec<[(Ino, Option<Inode>); 4]>,
+    pub inodes: SmallVec<(Ino, Option<Inode>), 4>,
 }
 
 impl Applied {

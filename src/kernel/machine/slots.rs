@@ -9,7 +9,7 @@ const MAX_UNINDEXED: usize = 16;
 
 /// Records in the order of their first use, each with a dirty flag. `None` stands for a record that does not exist.
 pub(super) struct Slots<K, T> {
-    slots: SmallVec<[(K, Option<T>, bool); 4]>,
+    slots: SmallVec<(K, Option<T>, bool), 4>,
     /// The positions of the records after the first [`MAX_UNINDEXED`].
     index: BTreeMap<K, usize>,
 }

@@ -50,7 +50,7 @@ pub struct WriteHint {
 /// Its blobs stay open while this value lives. Drop it once the command has been proposed or has failed.
 pub struct Staged {
     /// The blob slices that hold the data, in order.
-    pub pieces: SmallVec<[BlobSlice; 2]>,
+    pub pieces: SmallVec<BlobSlice, 2>,
     /// The store to name in the command.
     pub store: StoreId,
     /// Keeps the blobs from being sealed or dropped.

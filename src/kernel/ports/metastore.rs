@@ -69,10 +69,10 @@ impl Table {
 }
 
 /// A key; every fixed-size key of the model fits inline.
-pub type Key = SmallVec<[u8; 24]>;
+pub type Key = SmallVec<u8, 24>;
 
 /// The blob ranges that hold an extent's bytes, in order.
-pub type Located = SmallVec<[Extent; 1]>;
+pub type Located = SmallVec<Extent, 1>;
 
 /// The callback that a scan calls for each key-value pair, in key order.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;

@@ -18,7 +18,7 @@ pub struct FileWrite {
     /// The file offset of the first byte.
     pub offset: u64,
     /// The blob slices that hold the data, in order. Never empty.
-    pub pieces: SmallVec<[BlobSlice; 2]>,
+    pub pieces: SmallVec<BlobSlice, 2>,
     /// The store that the slices belong to.
     pub store: StoreId,
     /// Whether the write clears setuid and setgid, because the writer is unprivileged.

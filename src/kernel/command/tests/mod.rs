@@ -176,8 +176,8 @@ fn commands_v6() -> Vec<Command> {
 fn commands_v7() -> Vec<Command> {
     let piece = |at: u64| BlobSlice { len: 4096, blob: BlobId(9), blob_offset: at, crc: 0x8000_0001 };
     let writes = vec![
-        FileRange { offset: 0, pieces: smallvec::smallvec![piece(0)] },
-        FileRange { offset: 1 << 40, pieces: smallvec::smallvec![piece(1 << 20), piece(1 << 33)] },
+        FileRange { offset: 0, pieces: smallvec::SmallVec::from([piece(0)]) },
+        FileRange { offset: 1 << 40, pieces: smallvec::SmallVec::from([piece(1 << 20), piece(1 << 33)]) },
     ];
     let many = Command::WriteMany { ino: Ino(2), writes, store: StoreId(1), kill_privileges: true, now: NOW };
     let session = LockSession { member: 5, number: 6 };

@@ -44,7 +44,7 @@ pub(super) fn write(txn: &mut Txn<'_>, write: &BranchWrite) -> Result<()> {
     for piece in &write.pieces {
         txn.register_blob(&Extent { len: piece.len, blob: piece.blob, blob_offset: piece.blob_offset }, write.store)?;
     }
-    let mut released = SmallVec::<[Extent; 2]>::new();
+    let mut released = SmallVec::<Extent, 2>::new();
     for (table, key, record) in &write.records {
         let table = keys::table(*table)?;
         let stored = keys::overlay(write.id, table, key);

@@ -90,8 +90,7 @@ fn edit(
     }
     let (start, end) = (range.blob_offset, range.blob_offset.saturating_add(range.len));
     let old = pins_between(txn, range.blob, start.saturating_sub(1), end.saturating_add(1))?;
-    let mut cuts: SmallVec<[u64; 8]> =
-        old.iter().flat_map(|(at, pin)| [*at, at + pin.len]).chain([start, end]).collect();
+    let mut cuts: SmallVec<u64, 8> = old.iter().flat_map(|(at, pin)| [*at, at + pin.len]).chain([start, end]).collect();
     cuts.sort_unstable();
     cuts.dedup();
     let (mut new, mut remaining) = (PlacedPins::new(), old.iter().peekable());

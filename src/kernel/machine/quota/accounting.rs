@@ -61,7 +61,7 @@ struct Ledger<'a, 'b> {
     changes_names: bool,
     totals: Totals,
     /// Records to store or delete.
-    orphans: SmallVec<[(Ino, Option<OrphanCharge>); 1]>,
+    orphans: SmallVec<(Ino, Option<OrphanCharge>), 1>,
     /// The directories that have moved into or out of a quota.
     moved: Vec<Ino>,
 }
@@ -138,7 +138,7 @@ impl Ledger<'_, '_> {
 
 /// The quotas that a command touches, sorted by directory, each as it was and with its new total.
 #[derive(Default)]
-pub(super) struct Totals(SmallVec<[(Ino, Quota, Amount); 2]>);
+pub(super) struct Totals(SmallVec<(Ino, Quota, Amount), 2>);
 
 impl Totals {
     /// Changes the totals of those of `quotas` that still exist and have counted `ino`.

@@ -12,7 +12,7 @@ use crate::ports::metastore::Key;
 pub const MAX_QUOTAS: usize = 10_000;
 
 /// Quotas, each named by its directory.
-pub type QuotaSet = SmallVec<[Ino; 2]>;
+pub type QuotaSet = SmallVec<Ino, 2>;
 
 /// A number of bytes and of inodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

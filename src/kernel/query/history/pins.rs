@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::collect;
 use crate::error::Result;
@@ -12,7 +12,7 @@ use crate::model::{self, Extent, Pin};
 use crate::ports::metastore::{Located, MetaRead, Table};
 
 /// Pins with the offsets of their addresses, in ascending order.
-pub type PlacedPins = SmallVec<[(u64, Pin); 4]>;
+pub type PlacedPins = SmallVec<(u64, Pin), 4>;
 
 /// Returns the pins whose addresses overlap `[start, end)` of a blob, unclipped.
 pub fn pins_between(state: &dyn MetaRead, blob: BlobId, start: u64, end: u64) -> Result<PlacedPins> {
@@ -37,7 +37,7 @@ pub fn pins_between(state: &dyn MetaRead, blob: BlobId, start: u64, end: u64) ->
 /// Returns where the bytes at an address are now. Those without a pin have not moved: a live file has them.
 pub fn follow_pins(state: &dyn MetaRead, address: Extent) -> Result<Located> {
     if !address.blob.is_some() {
-        return Ok(smallvec![address]);
+        return Ok(SmallVec::from([address]));
     }
     let address = address.as_own();
     let (start, end) = (address.blob_offset, address.blob_offset.saturating_add(address.len));

@@ -36,7 +36,7 @@ pub struct SavedValue {
     /// The value, or `None` if the record did not exist.
     pub value: Option<Bytes>,
     /// The snapshots that need it; at most two.
-    pub needed_by: SmallVec<[SnapshotId; 2]>,
+    pub needed_by: SmallVec<SnapshotId, 2>,
 }
 
 /// Passes the values that were saved in epoch `since` or later, of one table or of all, to `visit` in key order. No read
@@ -182,7 +182,7 @@ impl SnapshotScope {
         ino: Ino,
         after: SnapshotId,
         until: SnapshotId,
-    ) -> Result<SmallVec<[SnapshotId; 2]>> {
+    ) -> Result<SmallVec<SnapshotId, 2>> {
         if self.parents.len() + self.contained.len() > MAX_REMEMBERED {
             self.parents.clear();
             self.contained.clear();

@@ -28,9 +28,9 @@ pub fn inode_weight(inode: &PatchInode) -> usize {
 /// Everything that a patch does to one file.
 pub struct File<'a> {
     pub ino: Ino,
-    pub unlinks: SmallVec<[&'a PatchName; 1]>,
+    pub unlinks: SmallVec<&'a PatchName, 1>,
     pub change: Option<&'a PatchInode>,
-    pub links: SmallVec<[&'a PatchName; 1]>,
+    pub links: SmallVec<&'a PatchName, 1>,
 }
 
 impl File<'_> {

@@ -107,7 +107,7 @@ pub enum AccessSet {
     /// Potentially any inode.
     Everything,
     /// These inodes.
-    Inodes(SmallVec<[Ino; 2]>),
+    Inodes(SmallVec<Ino, 2>),
 }
 
 impl AccessSet {
@@ -124,7 +124,7 @@ impl AccessSet {
     pub fn read(interest: ReadSet<'_>) -> AccessSet {
         match interest {
             ReadSet::Anything => AccessSet::Everything,
-            ReadSet::Name(ino, _) | ReadSet::Inode(ino) => AccessSet::Inodes(SmallVec::from_slice(&[ino])),
+            ReadSet::Name(ino, _) | ReadSet::Inode(ino) => AccessSet::Inodes(SmallVec::from([ino])),
         }
     }
 

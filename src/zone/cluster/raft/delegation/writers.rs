@@ -12,7 +12,7 @@ use super::revocation::changes_content;
 
 /// The writers of each file. An entry lasts until its handle is released.
 #[derive(Default)]
-pub struct Writers(Mutex<HashMap<Ino, SmallVec<[Writer; 1]>>>);
+pub struct Writers(Mutex<HashMap<Ino, SmallVec<Writer, 1>>>);
 
 struct Writer {
     handle: u64,

@@ -54,7 +54,7 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     let is_quick = Arc::new(AtomicBool::new(true));
-    let mut awaited: SmallVec<[MemberId; 8]> = SmallVec::new();
+    let mut awaited: SmallVec<MemberId, 8> = SmallVec::new();
     let (mut credit, mut ended) = (2 * MISS, Instant::now());
     let mut round = Vec::new();
     while queue.recv_many(&mut round, MAX_ENTRIES).await > 0 {

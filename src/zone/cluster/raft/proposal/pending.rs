@@ -76,7 +76,7 @@ impl Pending {
     }
 
     /// Does the same for each of the commands of a group, which is applied together.
-    pub(crate) fn add_group(&self, commands: &[Bytes]) -> SmallVec<[(u64, Arc<ResultSlot>); 2]> {
+    pub(crate) fn add_group(&self, commands: &[Bytes]) -> SmallVec<(u64, Arc<ResultSlot>), 2> {
         let mut waiting = self.waiting.lock();
         let first = waiting.next + 1;
         commands.iter().map(|command| waiting.add(Some((first, command.clone())))).collect()

@@ -61,7 +61,7 @@ impl Drop for LeaseRenewal {
 /// Commands that must go into the same entry.
 pub struct Queued {
     /// Sequence numbers and encoded commands, in the order in which to apply them.
-    pub commands: SmallVec<[(u64, Bytes); 2]>,
+    pub commands: SmallVec<(u64, Bytes), 2>,
     /// Their content, unless it has its copies already.
     pub content: Option<Attachment>,
     /// The deadline.

@@ -158,7 +158,7 @@ impl ProposalQueue {
                 return Err(no_quorum());
             }
         }
-        self.recall(&AccessSet::Inodes(SmallVec::from_slice(&[ino])))
+        self.recall(&AccessSet::Inodes(SmallVec::from([ino])))
     }
 
     /// Has this member go offline on the state `before`, with `commands` as its changes in flight. Returns their results
@@ -389,7 +389,7 @@ impl ProposalQueue {
             return Err(Error::Interrupted);
         }
         let condition = condition.map(Condition::to_command).transpose()?;
-        let commands: SmallVec<[&Command; 2]> = condition.iter().chain([command]).collect();
+        let commands: SmallVec<&Command, 2> = condition.iter().chain([command]).collect();
         let submitted = self.submit(&commands, content, self.timeout())?;
         let submitted = submitted.last().ok_or_else(|| outcome_unknown("it was not submitted"))?;
         while can_withdraw(command) && !submitted.answer.is_withdrawn() && Instant::now() < submitted.until {
@@ -418,9 +418,9 @@ impl ProposalQueue {
         commands: &[&Command],
         content: Option<&Attachment>,
         timeout: Duration,
-    ) -> Result<SmallVec<[Submitted; 2]>> {
+    ) -> Result<SmallVec<Submitted, 2>> {
         self.check()?;
-        let payloads: SmallVec<[Bytes; 2]> =
+        let payloads: SmallVec<Bytes, 2> =
             commands.iter().map(|command| Ok(command.encode()?.into())).collect::<Result<_>>()?;
         let until = Instant::now() + timeout;
         let diversion = self.diversion.read();
@@ -435,7 +435,7 @@ impl ProposalQueue {
         self.replica.disconnection.check()?;
         let slots = self.replica.pending.add_group(&payloads).into_iter();
         drop(diversion);
-        let submitted: SmallVec<[Submitted; 2]> = slots.map(|(seq, answer)| Submitted { seq, answer, until }).collect();
+        let submitted: SmallVec<Submitted, 2> = slots.map(|(seq, answer)| Submitted { seq, answer, until }).collect();
         let commands = submitted.iter().map(|submitted| submitted.seq).zip(payloads).collect();
         self.proposer.send(Queued { commands, content: content.cloned(), until })?;
         Ok(submitted)
@@ -469,7 +469,7 @@ impl Sink for ProposalQueue {
         let submitted: Vec<_> =
             commands.iter().map(|command| self.submit(&[command], content, self.timeout())).collect();
         let answer =
-            |submitted: SmallVec<[Submitted; 2]>| submitted.first().map(|submitted| self.wait_for_result(submitted));
+            |submitted: SmallVec<Submitted, 2>| submitted.first().map(|submitted| self.wait_for_result(submitted));
         let results = submitted
             .into_iter()
             .map(|submitted| answer(submitted?).unwrap_or_else(|| Err(outcome_unknown("it was not submitted"))));
@@ -521,7 +521,7 @@ impl Sink for ProposalQueue {
         if index > 0 && !self.replica.wait_applied(index - 1, self.timeout()) {
             return Err(outcome_unknown("this member is behind"));
         }
-        self.recall(&AccessSet::Inodes(SmallVec::from_slice(&[ino])))
+        self.recall(&AccessSet::Inodes(SmallVec::from([ino])))
     }
 
     fn reject(&self, commands: &[Command], error: &Error) {

@@ -26,7 +26,7 @@ pub struct DirtyExtents {
     end: u64,
     bytes: u64,
     /// The content that has not been sent ahead, and the size of the rest.
-    unsent: SmallVec<[Span; 1]>,
+    unsent: SmallVec<Span, 1>,
     sent_bytes: u64,
     store: StoreId,
     kill_privileges: bool,
@@ -34,7 +34,7 @@ pub struct DirtyExtents {
     now: Timestamp,
     /// The new `ctime`, if that is the layer's only change.
     touched: Option<Timestamp>,
-    handles: SmallVec<[u64; 2]>,
+    handles: SmallVec<u64, 2>,
 }
 
 impl DirtyExtents {
@@ -201,7 +201,7 @@ impl DirtyExtents {
     }
 
     /// The parts of a lower extent that this layer does not cover, in order.
-    pub fn uncovered(&self, at: u64, extent: Extent) -> SmallVec<[(u64, Extent); 2]> {
+    pub fn uncovered(&self, at: u64, extent: Extent) -> SmallVec<(u64, Extent), 2> {
         let (mut left, end, mut from) = (SmallVec::new(), at + extent.len, at);
         let before = self.runs.range(..=at).next_back().map(|(&start, run)| start + run.len);
         from = from.max(before.unwrap_or(0));

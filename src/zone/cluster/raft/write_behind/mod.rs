@@ -79,7 +79,7 @@ pub trait Sink: Send + Sync {
 }
 
 /// A file's layers, oldest first. Usually at most two.
-type Layers = SmallVec<[Arc<DirtyExtents>; 2]>;
+type Layers = SmallVec<Arc<DirtyExtents>, 2>;
 /// The result of proposing a layer, set once it is known.
 type Completion = Arc<OnceLock<Result<()>>>;
 type Pins = Vec<Box<dyn Send>>;
@@ -578,7 +578,7 @@ impl Shared {
         let state = &mut *state;
         state.readers.keep(self.retired.fetch_add(1, Ordering::SeqCst) + 1, ino, &layer);
         state.writes = state.writes.saturating_sub(layer.len());
-        let mut handles: SmallVec<[u64; 4]> = layer.handles().iter().copied().collect();
+        let mut handles: SmallVec<u64, 4> = layer.handles().iter().copied().collect();
         let mut layers = Layers::from_iter([layer.clone()]);
         if let Some(file) = state.files.get_mut(&ino) {
             file.in_flight = None;

@@ -47,7 +47,7 @@ pub struct ReplicaStore {
 #[derive(Default)]
 struct State {
     /// The zones that have a copy of each blob. Keyed by blob, because a read does not name a zone.
-    known: BTreeMap<BlobId, SmallVec<[ZoneIndex; 1]>>,
+    known: BTreeMap<BlobId, SmallVec<ZoneIndex, 1>>,
     open: HashMap<Key, Arc<ReplicaFile>>,
     /// The open files, least recently used first.
     order: VecDeque<Key>,

@@ -169,7 +169,7 @@ impl Replica {
         held.map_or(Ok(()), |held| held.admit(by, command, &applied.inodes))?;
         proposers::note(&mut applied, by, membership);
         let outcome = applied.outcome.clone();
-        let inodes: SmallVec<[Ino; 4]> = applied.inodes.iter().map(|(ino, _)| *ino).collect();
+        let inodes: SmallVec<Ino, 4> = applied.inodes.iter().map(|(ino, _)| *ino).collect();
         let tracks_late_text = by != self.me && self.tracks_late_text(membership);
         let mut replaced = None;
         if tracks_late_text && self.lateness.is_late(command, &applied, by, at.index) {
