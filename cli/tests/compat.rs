@@ -3,18 +3,20 @@
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 
-use clap::FromArgMatches;
 use clap::error::ErrorKind;
+use clap::{FromArgMatches, Parser};
 use nexus::Settings;
 
 use crate::Cli;
 use crate::commands::Command;
+use crate::commands::mount::args::MOUNT_OPTIONS;
 use crate::mount_helper::{MountCall, UmountCall};
 use nexus_control::{BackupStatus, MountStatus};
 use nexus_dashboard::metrics::catalog::METRICS;
 use nexus_dashboard::metrics::zone_stores::ZONE_STORE_METRICS;
 use nexus_mount::mounting::MountOptions;
 use nexus_mount::remote::RemoteOptions;
+use nexus_run::rules::Rules;
 
 /// A list of one release, or those of all.
 macro_rules! recorded {
@@ -75,6 +77,41 @@ fn every_mount_option_is_accepted() {
     }
     for options in recorded!("4ab2dbd9", "remote-options.txt").split_whitespace() {
         assert_eq!(RemoteOptions::parse(options, false).err(), None, "{options}");
+    }
+}
+
+#[test]
+fn the_help_documents_every_mount_option_that_has_an_effect() {
+    let documented = MOUNT_OPTIONS.iter().flat_map(|(names, _)| names.split(", "));
+    let documented: Vec<_> = documented.filter_map(|option| option.split('=').next()).collect();
+    let opposites = ["atime", "norelatime", "nostrictatime", "diratime", "exec", "suid", "dev", "async"];
+    let defaults = MountOptions::parse("").unwrap();
+    for option in recorded!("mount-options.txt").split_whitespace() {
+        let name = option.split('=').next().unwrap();
+        let has_effect = MountOptions::parse(option).unwrap() != defaults;
+        assert!(!has_effect || documented.contains(&name) || opposites.contains(&name), "{name} is not documented");
+    }
+}
+
+#[test]
+fn every_key_of_profiles_and_presets_means_the_same_as_its_flag() {
+    #[derive(Parser)]
+    struct Flags {
+        #[command(flatten)]
+        rules: Rules,
+    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let recorded = concat!(
+        recorded!("4ab2dbd9", "profile-keys.txt"),
+        recorded!("b860cc86", "profile-keys.txt"),
+        recorded!("20214b5f", "profile-keys.txt")
+    );
+    for line in recorded.lines() {
+        let (flags, toml) = line.split_once(" | ").unwrap();
+        let expected = Flags::try_parse_from(words("run").chain(words(flags))).unwrap().rules;
+        assert_ne!(expected, Rules::default(), "{line}");
+        std::fs::write(file.path(), toml).unwrap();
+        assert_eq!(Rules::from_file(file.path()).unwrap(), expected, "{line}");
     }
 }
 

@@ -491,12 +491,5 @@ mod tests {
             let error = parse(name).err().map(|error| error.to_string()).unwrap_or_default();
             assert!(!error.contains("unknown"), "{error}");
         }
-        // Every released option that has an effect. The others are opposites, or are only meant for mount(8).
-        let released = include_str!("../../../integration/compat/de83ad5/mount-options.txt");
-        let opposites = ["atime", "norelatime", "nostrictatime", "diratime", "exec", "suid", "dev", "async"];
-        for option in released.split_whitespace().filter(|option| parse(option) != parse("")) {
-            let name = option.split('=').next().unwrap();
-            assert!(names.contains(&name) || opposites.contains(&name), "{name} is not documented");
-        }
     }
 }

@@ -239,26 +239,6 @@ mod tests {
     }
 
     #[test]
-    fn every_released_key_of_profiles_and_presets_means_the_same_as_its_flag() {
-        #[derive(clap::Parser)]
-        struct Flags {
-            #[command(flatten)]
-            rules: Rules,
-        }
-        let recorded = concat!(
-            include_str!("../../../integration/compat/4ab2dbd9/profile-keys.txt"),
-            include_str!("../../../integration/compat/b860cc86/profile-keys.txt"),
-            include_str!("../../../integration/compat/20214b5f/profile-keys.txt")
-        );
-        for line in recorded.lines() {
-            let (flags, toml) = line.split_once(" | ").unwrap();
-            let expected = <Flags as clap::Parser>::try_parse_from(format!("run {flags}").split(' ')).unwrap().rules;
-            assert_ne!(expected, Rules::default(), "{line}");
-            assert_eq!(parse(toml.as_bytes()).unwrap(), expected, "{line}");
-        }
-    }
-
-    #[test]
     fn errors_give_their_position() {
         for (text, expected) in [
             (&b"agent = 'a'\n  wirte = []"[..], "line 2, column 3: unknown field `wirte`"),
