@@ -145,7 +145,7 @@ fn json_keys_that_appear_only_in_rare_states_are_kept() {
 
 #[test]
 fn every_rpc_is_still_declared() {
-    let declared = [include_str!("../../proto/zone_api.proto"), include_str!("../../../proto/zone_transport.proto")];
+    let declared = [include_str!("../../proto/zone_api.proto"), include_str!("../../proto/zone_transport.proto")];
     for rpc in recorded!("de83ad5", "rpcs.txt").lines() {
         assert!(declared.iter().any(|file| file.contains(rpc)), "{rpc}");
     }

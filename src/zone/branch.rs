@@ -219,7 +219,7 @@ impl BranchZone {
                 value.is_some() || may_be_in_base && (*table == Table::Sys || base.get(*table, key)?.is_some());
             records.push((
                 *table as u8,
-                SmallBytes::from_slice(key),
+                SmallBytes::from(&key[..]),
                 is_needed.then(|| history_keys::wrap(value.as_deref())),
             ));
         }

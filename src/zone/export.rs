@@ -134,8 +134,8 @@ impl Export<'_> {
         let state = self.state;
         state.try_scan(table, &start, &end, &mut |key, value| {
             inspect(value)?;
-            let mut new = Key::from_slice(&renamed.0.to_be_bytes());
-            new.extend_from_slice(key.get(8..).unwrap_or_default());
+            let mut new = Key::from(&renamed.0.to_be_bytes());
+            new.extend(key.get(8..).unwrap_or_default());
             self.put(table, new, value).map(ControlFlow::Continue)
         })
     }

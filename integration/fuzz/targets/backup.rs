@@ -11,7 +11,7 @@ use crate::{round_trip, seal_trailer};
 /// A metastore with one pair in each table.
 pub(super) fn metastore() -> MemoryMetastore {
     let (metastore, mut batch) = (MemoryMetastore::new(), WriteBatch::default());
-    batch.writes.extend(Table::ALL.map(|table| (table, Key::from_slice(b"key"), Some("value".into()))));
+    batch.writes.extend(Table::ALL.map(|table| (table, Key::from(b"key"), Some("value".into()))));
     metastore.commit(&batch, Durability::Buffered).unwrap();
     metastore
 }

@@ -27,7 +27,7 @@ pub(super) fn scan_prefix(
     prefix: &[u8],
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<()>,
 ) -> Result<()> {
-    let mut end = Key::from_slice(prefix);
+    let mut end = Key::from(prefix);
     while let Some(last) = end.pop() {
         if last < u8::MAX {
             end.push(last + 1);
@@ -106,7 +106,7 @@ pub(super) fn holders(
         let mut saved = None;
         if key.first() == Some(&SAVED) {
             let (table, inner, epoch) = history_keys::parse_saved(key)?;
-            let (last, after) = std::mem::replace(&mut previous, (Key::from_slice(inner), epoch));
+            let (last, after) = std::mem::replace(&mut previous, (Key::from(inner), epoch));
             let after = if *last == *inner { after } else { SnapshotId(0) };
             saved = history_keys::owner(table, inner).map(|ino| (ino, after, epoch));
         }

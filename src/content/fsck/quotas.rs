@@ -16,7 +16,7 @@ use super::holders::scan_prefix;
 pub(super) fn corrections(state: &dyn MetaRead) -> Result<Vec<(String, Write)>> {
     let (mut records, mut dirs, mut found) = (Vec::new(), BTreeSet::new(), Vec::new());
     scan_prefix(state, &[QUOTA], |key, value| {
-        records.extend((key != [QUOTA]).then(|| (Key::from_slice(key), Bytes::copy_from_slice(value))));
+        records.extend((key != [QUOTA]).then(|| (Key::from(key), Bytes::copy_from_slice(value))));
         Ok(())
     })?;
     for (key, value) in records {
@@ -43,7 +43,7 @@ pub(super) fn corrections(state: &dyn MetaRead) -> Result<Vec<(String, Write)>> 
     }
     let list = QuotaDirs::encode(&dirs);
     if state.get(Table::Sys, &[QUOTA])? != list {
-        found.push(("the list of quotas is wrong".to_owned(), (Table::Sys, Key::from_slice(&[QUOTA]), list)));
+        found.push(("the list of quotas is wrong".to_owned(), (Table::Sys, Key::from([QUOTA]), list)));
     }
     Ok(found)
 }

@@ -156,7 +156,7 @@ impl MetaRead for MemorySnapshot {
     }
 
     fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        let mut from = Bound::Included(Key::from_slice(start));
+        let mut from = Bound::Included(Key::from(start));
         while let Bound::Included(first) | Bound::Excluded(first) = &from {
             if first.as_slice() >= end {
                 break;
@@ -176,7 +176,7 @@ impl MetaRead for MemorySnapshot {
     }
 
     fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        let mut end = Key::from_slice(end);
+        let mut end = Key::from(end);
         while start < end.as_slice() {
             let step = self.step(table, (Bound::Included(start), Bound::Excluded(end.as_slice())), true)?;
             for (key, value) in &step {
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn old_versions_are_dropped_with_their_last_reader() {
         let store = MemoryMetastore::new();
-        let key = Key::from_slice(b"key");
+        let key = Key::from(b"key");
         let put = |value: Option<&'static [u8]>| {
             let writes = vec![(Table::Sys, key.clone(), value.map(Bytes::from_static))];
             store.commit(&WriteBatch { expect: vec![], writes }, Durability::Buffered).unwrap();

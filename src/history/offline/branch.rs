@@ -494,7 +494,7 @@ fn remember(set: &mut HashSet<Ino>, inodes: impl IntoIterator<Item = Ino>) {
 fn write_overlay(host: &dyn Zone, id: BranchId, records: &[Record]) -> Result<()> {
     for step in records.chunks(STEP_RECORDS) {
         let stored = |(table, key, value): &Record| {
-            (*table as u8, SmallBytes::from_slice(key), Some(history_keys::wrap(value.as_deref())))
+            (*table as u8, SmallBytes::from(&key[..]), Some(history_keys::wrap(value.as_deref())))
         };
         let records = step.iter().map(stored).collect();
         let pieces = Vec::new();

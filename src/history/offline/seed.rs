@@ -43,7 +43,7 @@ impl Seed {
         live.try_scan(Table::Sys, &start, &end, &mut |change, _| {
             match history_keys::parse_inner(change)? {
                 (Table::Inode, key) => inodes.insert(Ino(keys::parse_one(key)?)),
-                (_, key) => entries.insert(Key::from_slice(key)),
+                (_, key) => entries.insert(Key::from(key)),
             };
             Ok(ControlFlow::Continue(()))
         })?;
@@ -102,7 +102,7 @@ pub(super) fn records_of(state: &dyn MetaRead, first: Ino, end: Ino) -> Result<R
 
 fn collect(state: &dyn MetaRead, table: Table, keys: Range<Key>, found: &mut Records) -> Result<()> {
     state.scan(table, &keys.start, &keys.end, &mut |key, value| {
-        found.insert((table, Key::from_slice(key)), Bytes::copy_from_slice(value));
+        found.insert((table, Key::from(key)), Bytes::copy_from_slice(value));
         ControlFlow::Continue(())
     })
 }

@@ -61,11 +61,11 @@ pub fn run(new: NewMedium<'_>) {
 }
 
 fn put(table: Table, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> (Table, Key, Option<Bytes>) {
-    (table, Key::from_slice(key.as_ref()), Some(Bytes::copy_from_slice(value.as_ref())))
+    (table, Key::from(key.as_ref()), Some(Bytes::copy_from_slice(value.as_ref())))
 }
 
 fn delete(table: Table, key: impl AsRef<[u8]>) -> (Table, Key, Option<Bytes>) {
-    (table, Key::from_slice(key.as_ref()), None)
+    (table, Key::from(key.as_ref()), None)
 }
 
 fn batch(writes: Vec<(Table, Key, Option<Bytes>)>) -> WriteBatch {

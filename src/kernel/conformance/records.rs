@@ -25,7 +25,7 @@ impl Records {
     }
 
     fn range(&self, table: Table, start: &[u8], end: &[u8]) -> impl DoubleEndedIterator<Item = (&Key, &Bytes)> {
-        let bounds = (Bound::Included((table, Key::from_slice(start))), Bound::Excluded((table, Key::from_slice(end))));
+        let bounds = (Bound::Included((table, Key::from(start))), Bound::Excluded((table, Key::from(end))));
         let range = (start < end).then_some(bounds);
         range.into_iter().flat_map(|bounds| self.0.range(bounds)).map(|((_, key), value)| (key, value))
     }
@@ -33,7 +33,7 @@ impl Records {
 
 impl MetaRead for Records {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.0.get(&(table, Key::from_slice(key))).cloned())
+        Ok(self.0.get(&(table, Key::from(key))).cloned())
     }
 
     fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {

@@ -70,7 +70,7 @@ impl NexusFs {
             unprotect(zone, dir)?;
             for (_, dentry) in &page {
                 unprotect(zone, dentry.ino)?;
-                let name = SmallBytes::from_slice(&dentry.name);
+                let name = SmallBytes::from(&dentry.name[..]);
                 match dentry.kind {
                     FileKind::Directory => {
                         below = Some((dentry.ino, name));

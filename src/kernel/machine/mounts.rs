@@ -70,7 +70,7 @@ impl Txn<'_> {
                     self.put_inode(Ino(u64::from_be_bytes(ino)), Some(inode));
                 }
                 (Table::Inode, Err(_)) => return Err(Error::Invalid),
-                _ => self.put(table, Key::from_slice(key), Bytes::copy_from_slice(value)),
+                _ => self.put(table, Key::from(&key[..]), Bytes::copy_from_slice(value)),
             }
         }
         if done {

@@ -209,7 +209,7 @@ impl<'a> Txn<'a> {
 
     pub(super) fn set_head(&mut self, head: HistoryHead) -> Result<()> {
         if self.head.replace(head) != Some(head) {
-            self.put(Table::Sys, Key::from_slice(&[history_keys::HEAD]), model::encode(&head)?);
+            self.put(Table::Sys, Key::from([history_keys::HEAD]), model::encode(&head)?);
         }
         Ok(())
     }
@@ -231,7 +231,7 @@ impl<'a> Txn<'a> {
 
     /// Returns this command's changes to the keys of a table below `end`.
     pub(super) fn written(&self, table: Table, end: &[u8]) -> Vec<(Key, Option<Bytes>)> {
-        self.writes.range(table, &[], end).map(|(key, value)| (Key::from_slice(key), value.clone())).collect()
+        self.writes.range(table, &[], end).map(|(key, value)| (Key::from(key), value.clone())).collect()
     }
 
     /// Returns whether this command has changed a table whose keys start with an inode number.
@@ -243,7 +243,7 @@ impl<'a> Txn<'a> {
     pub(super) fn delete_range(&mut self, table: Table, (start, end): (Key, Key)) -> Result<()> {
         let mut found = Vec::new();
         self.scan(table, &start, &end, &mut |key, _| {
-            found.push(Key::from_slice(key));
+            found.push(Key::from(key));
             ControlFlow::Continue(())
         })?;
         found.into_iter().for_each(|key| self.delete(table, key));

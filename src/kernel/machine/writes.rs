@@ -35,7 +35,7 @@ impl Writes {
     /// Returns the change to a key, if there is one.
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
         if !self.many.is_empty() {
-            return self.many.get(&(table, Key::from_slice(key)));
+            return self.many.get(&(table, Key::from(key)));
         }
         self.find(table, key).ok().and_then(|at| self.few.get(at)).map(|(_, _, value)| value)
     }
@@ -75,7 +75,7 @@ impl Writes {
         let place = |key: &[u8]| self.find(table, key).unwrap_or_else(|at| at);
         let few = if self.few.is_empty() { None } else { self.few.get(place(start)..place(end)) };
         let any = !self.many.is_empty() && start < end;
-        let range = any.then(|| (table, Key::from_slice(start))..(table, Key::from_slice(end)));
+        let range = any.then(|| (table, Key::from(start))..(table, Key::from(end)));
         let many = range.into_iter().flat_map(|range| self.many.range(range));
         let few = few.into_iter().flatten().map(|(_, key, value)| (key.as_slice(), value));
         few.chain(many.map(|((_, key), value)| (key.as_slice(), value)))
@@ -102,7 +102,7 @@ mod tests {
         let mut rng = fastrand::Rng::with_seed(7);
         for step in 0..200u64 {
             let table = [Table::Inode, Table::Dentry, Table::Sys][rng.usize(..3)];
-            let mut key = |len: u64| Key::from_slice(&rng.u64(..40).to_be_bytes()[8 - len as usize..]);
+            let mut key = |len: u64| Key::from(&rng.u64(..40).to_be_bytes()[8 - len as usize..]);
             let (changed, start, end) = (key(2), key(2), key(1));
             let value = (step % 3 > 0).then(|| Bytes::from(step.to_string()));
             writes.insert(table, changed.clone(), value.clone());

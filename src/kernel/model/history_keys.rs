@@ -50,8 +50,8 @@ pub fn is_reserved(key: &[u8]) -> bool {
 
 /// A key made of a prefix and numbers.
 pub fn key(prefix: u8, numbers: &[u64]) -> Key {
-    let mut key = Key::from_slice(&[prefix]);
-    numbers.iter().for_each(|number| key.extend_from_slice(&number.to_be_bytes()));
+    let mut key = Key::from([prefix]);
+    numbers.iter().for_each(|number| key.extend(number.to_be_bytes()));
     key
 }
 
@@ -166,7 +166,7 @@ pub fn table(number: u8) -> Result<Table> {
 
 fn join(parts: &[&[u8]]) -> Key {
     let mut key = Key::with_capacity(parts.iter().map(|part| part.len()).sum());
-    parts.iter().for_each(|part| key.extend_from_slice(part));
+    parts.iter().for_each(|part| key.extend(*part));
     key
 }
 

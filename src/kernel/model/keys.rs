@@ -7,13 +7,13 @@ use crate::ports::metastore::Key;
 /// Key of an inode, symlink or orphan.
 #[inline]
 pub fn ino(ino: Ino) -> Key {
-    Key::from_slice(&ino.0.to_be_bytes())
+    Key::from(&ino.0.to_be_bytes())
 }
 
 /// Key of a blob.
 #[inline]
 pub fn blob(blob: BlobId) -> Key {
-    Key::from_slice(&blob.0.to_be_bytes())
+    Key::from(&blob.0.to_be_bytes())
 }
 
 /// Key of the dentry at `position` of `parent`.
@@ -36,28 +36,28 @@ pub fn blob_ref(blob: BlobId, ino: Ino) -> Key {
 
 /// Key of an extended attribute.
 pub fn xattr(ino: Ino, name: &[u8]) -> Key {
-    let mut key = Key::from_slice(&ino.0.to_be_bytes());
-    key.extend_from_slice(name);
+    let mut key = Key::from(&ino.0.to_be_bytes());
+    key.extend(name);
     key
 }
 
 /// Key of a setting.
 pub fn sys(name: &str) -> Key {
-    Key::from_slice(name.as_bytes())
+    Key::from(name.as_bytes())
 }
 
 /// Key made of two numbers.
 #[inline]
 pub fn pair(high: u64, low: u64) -> Key {
-    let mut key = Key::from_slice(&high.to_be_bytes());
-    key.extend_from_slice(&low.to_be_bytes());
+    let mut key = Key::from(&high.to_be_bytes());
+    key.extend(low.to_be_bytes());
     key
 }
 
 /// The half-open range of all keys that start with `high`.
 #[inline]
 pub fn prefix(high: u64) -> (Key, Key) {
-    (Key::from_slice(&high.to_be_bytes()), Key::from_slice(&high.saturating_add(1).to_be_bytes()))
+    (Key::from(&high.to_be_bytes()), Key::from(&high.saturating_add(1).to_be_bytes()))
 }
 
 /// Parses an eight-byte key.

@@ -141,7 +141,7 @@ pub trait MetaRead {
     /// Returns where the bytes of one of this state's extents, or of a part of one, can be read now. Compaction rewrites
     /// the extents of a zone, but not those of snapshots and branches.
     fn locate(&self, extent: Extent) -> Result<Located> {
-        Ok(Located::from_buf([extent]))
+        Ok(Located::from([extent]))
     }
 }
 

@@ -33,7 +33,7 @@ impl EmptyRanges {
         if start.as_slice() == key {
             ranges.remove(key);
         } else if key < end.as_slice() {
-            *end = Key::from_slice(key);
+            *end = Key::from(key);
         }
     }
 
@@ -49,8 +49,8 @@ impl EmptyRanges {
         let is_forward = direction == Direction::Forward;
         let tombstones = Cell::new(0);
         // The bound of the keys that have been visited, on the side that the scan moves towards.
-        let mut edge = Key::from_slice(if is_forward { start } else { end });
-        let mut rest = Key::from_slice(start)..Key::from_slice(end);
+        let mut edge = Key::from(if is_forward { start } else { end });
+        let mut rest = Key::from(start)..Key::from(end);
         let mut flow = ControlFlow::Continue(());
         while rest.start < rest.end && flow.is_continue() {
             let mut part = rest.clone();
@@ -67,7 +67,7 @@ impl EmptyRanges {
                     if is_forward { self.add(&edge, key) } else { self.add(&[key, &[0]].concat(), &edge) }
                 }
                 edge.clear();
-                edge.extend_from_slice(key);
+                edge.extend(key);
                 edge.extend(is_forward.then_some(0));
                 flow = visit(key, value);
                 flow
@@ -98,7 +98,7 @@ impl EmptyRanges {
     /// Records a range, and joins it with those that it overlaps or touches.
     fn add(&self, start: &[u8], end: &[u8]) {
         let mut ranges = self.0.write();
-        let mut joined = Key::from_slice(start)..Key::from_slice(end);
+        let mut joined = Key::from(start)..Key::from(end);
         while let Some((start, end)) = ranges.range::<Key, _>(..=&joined.end).next_back()
             && *end >= joined.start
         {

@@ -91,13 +91,13 @@ impl<'a> QuotaResolver<'a> {
     /// The quotas that cover the entries of a directory, innermost first.
     pub fn inside(&mut self, dir: Ino) -> Result<QuotaSet> {
         if self.dirs.contains(Quota::WHOLE_BRANCH) {
-            return Ok(QuotaSet::from_slice(&[Quota::WHOLE_BRANCH]));
+            return Ok(QuotaSet::from([Quota::WHOLE_BRANCH]));
         }
         let mut found = QuotaSet::new();
         for at in ancestors(self.state, dir) {
             let at = at?;
             if let Some(rest) = self.known.get(&at) {
-                found.extend_from_slice(rest);
+                found.extend(rest);
                 break;
             }
             if self.dirs.contains(at) {

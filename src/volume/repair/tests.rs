@@ -29,7 +29,7 @@ fn remove_dentry(config: &Config, ino: Ino) {
     snapshot
         .scan(Table::Dentry, &[], &[0xff; 17], &mut |at, value| {
             if nexus_kernel::model::decode::<nexus_kernel::model::Dentry>("dentry", value).unwrap().ino == ino {
-                key = Some(nexus_kernel::ports::metastore::Key::from_slice(at));
+                key = Some(nexus_kernel::ports::metastore::Key::from(at));
             }
             std::ops::ControlFlow::Continue(())
         })

@@ -240,7 +240,7 @@ mod tests {
     const NAMES: [&[u8]; 2] = [b"one", b"other"];
 
     fn write_name(metastore: &Arc<dyn Metastore>, name: &'static [u8]) {
-        let writes = vec![(Table::Sys, Key::from_slice(b"name"), Some(name.into()))];
+        let writes = vec![(Table::Sys, Key::from(b"name"), Some(name.into()))];
         metastore.commit(&WriteBatch { writes, ..WriteBatch::default() }, Durability::Durable).unwrap();
     }
 

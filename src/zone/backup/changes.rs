@@ -25,7 +25,7 @@ struct Stored(Vec<(u8, Key, Key)>);
 impl Changes {
     /// Marks every key as changed.
     pub fn all() -> Changes {
-        Changes { ranges: Table::ALL.iter().map(|table| ((*table, Key::new()), Key::from_slice(&MAX_KEY))).collect() }
+        Changes { ranges: Table::ALL.iter().map(|table| ((*table, Key::new()), Key::from(&MAX_KEY))).collect() }
     }
 
     /// Whether nothing has changed.
@@ -40,7 +40,7 @@ impl Changes {
 
     /// Marks a key as changed.
     pub fn note(&mut self, table: Table, key: &[u8]) {
-        let start = (table, Key::from_slice(key));
+        let start = (table, Key::from(key));
         // Ranges do not overlap, so only the last one that starts at or before the key can already cover it.
         if let Some(((before, _), end)) = self.ranges.range(..=&start).next_back()
             && *before == table

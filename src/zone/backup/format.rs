@@ -141,7 +141,7 @@ pub fn apply(from: &mut dyn Read, metastore: &dyn Metastore) -> Result<Header> {
             // All old keys of the range are deleted. The pairs that follow put back those that still exist.
             let mut gone = Vec::new();
             before.scan(table, &start, &end, &mut |key, _| {
-                gone.push(Key::from_slice(key));
+                gone.push(Key::from(key));
                 ControlFlow::Continue(())
             })?;
             for key in gone {

@@ -29,7 +29,7 @@ fn change(metastore: &dyn Metastore, random: &mut Rng) {
     let mut batch = WriteBatch::default();
     for _ in 0..random.u64(..200) {
         let table = Table::ALL[random.usize(..9)];
-        let key = Key::from_slice(&random.u64(..3000).to_be_bytes());
+        let key = Key::from(&random.u64(..3000).to_be_bytes());
         let value = Bytes::from(random.u64(..).to_be_bytes().repeat(random.usize(..20)));
         batch.writes.push((table, key, (random.u64(..3) > 0).then_some(value)));
     }

@@ -48,7 +48,7 @@ fn open(temp: &Path, config: ZoneConfig) -> LocalZone {
 
 fn create(zone: &LocalZone, parent: Ino, name: &str, kind: NewKind) -> Ino {
     let ino = zone.allocate_ino().unwrap();
-    let name = SmallBytes::from_slice(name.as_bytes());
+    let name = SmallBytes::from(name.as_bytes());
     let command =
         Command::Create { parent, name, ino, kind, mode: 0o644, umask: 0o22, uid: 0, gid: 0, now: zone.now() };
     zone.propose(&command).unwrap();
@@ -120,7 +120,7 @@ fn main() {
     });
     let named = |i: u64| Command::Create {
         parent: new_dir,
-        name: SmallBytes::from_slice(format!("other {i}").as_bytes()),
+        name: SmallBytes::from(format!("other {i}").as_bytes()),
         ino: Ino(1 << 30 | i),
         kind: NewKind::Regular,
         mode: 0o644,
@@ -185,7 +185,7 @@ fn main() {
     }
     println!("lookup, cached, without timer overhead: {:.1?}", start.elapsed() / (N as u32 * 20));
     time("unlink", N, |i| {
-        let name = SmallBytes::from_slice(names[i as usize].as_bytes());
+        let name = SmallBytes::from(names[i as usize].as_bytes());
         zone.propose(&Command::Unlink { parent: new_dir, name, keep: false, now: zone.now() }).unwrap();
     });
     names_in_use(&zone, N);
@@ -257,7 +257,7 @@ fn stalls(zone: &LocalZone) {
 fn names_in_use(zone: &LocalZone, count: u64) {
     let dirs: Vec<Ino> = (0..100).map(|i| create(zone, Ino::ROOT, &format!("used {i}"), NewKind::Directory)).collect();
     let dir = |i: u64| dirs[(i / 500 % 100) as usize];
-    let small = |text: String| SmallBytes::from_slice(text.as_bytes());
+    let small = |text: String| SmallBytes::from(text.as_bytes());
     let mut inos = Vec::new();
     time("make: create", count, |i| inos.push(create(zone, dir(i), &format!("file {i}"), NewKind::Regular)));
     time("make: mkdir", count, |i| _ = create(zone, dir(i), &format!("dir {i}"), NewKind::Directory));

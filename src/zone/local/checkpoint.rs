@@ -70,7 +70,7 @@ impl Inner {
         self.log.sync_to(last)?;
         let mut batch = WriteBatch::default();
         batch.writes.reserve_exact(frozen.len() + 1);
-        batch.writes.extend(frozen.iter().map(|(table, key, change)| (table, Key::from_slice(key), change.clone())));
+        batch.writes.extend(frozen.iter().map(|(table, key, change)| (table, Key::from(key), change.clone())));
         self.commit(batch, last)?;
         let base = Base::newest(self.state.metastore.clone())?;
         let first_new_ino = base.first_new_ino()?;

@@ -73,9 +73,9 @@ impl Tree {
         }
         if !self.short.is_empty() {
             let moved = std::mem::take(&mut self.short).into_iter();
-            self.long.extend(moved.map(|(key, change)| (Key::from_slice(key.as_slice()), change)));
+            self.long.extend(moved.map(|(key, change)| (Key::from(key.as_slice()), change)));
         }
-        self.long.insert(Key::from_slice(key), change)
+        self.long.insert(Key::from(key), change)
     }
 
     fn remove(&mut self, key: &[u8]) -> Option<Change> {

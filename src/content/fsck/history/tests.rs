@@ -73,14 +73,14 @@ pub fn history() -> History {
 
 impl History {
     pub fn set(&self, key: impl AsRef<[u8]>, value: Option<Bytes>) {
-        self.volume.set(Table::Sys, Key::from_slice(key.as_ref()), value);
+        self.volume.set(Table::Sys, Key::from(key.as_ref()), value);
     }
 
     /// The records of the `sys` table that start with `prefix`.
     pub fn records(&self, prefix: &[u8]) -> Vec<(Key, Bytes)> {
         let mut found = Vec::new();
         let mut add = |key: &[u8], value: &[u8]| {
-            found.push((Key::from_slice(key), Bytes::copy_from_slice(value)));
+            found.push((Key::from(key), Bytes::copy_from_slice(value)));
             Ok(())
         };
         self.volume.rig.zone.read(&mut |state| scan_prefix(state, prefix, &mut add)).unwrap();

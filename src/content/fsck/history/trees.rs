@@ -38,7 +38,7 @@ impl Inspector<'_, '_> {
             scan_prefix(state, &[SAVED, table as u8], |saved, _| {
                 let Ok((_, key, epoch)) = history_keys::parse_saved(saved) else { return Ok(()) };
                 let Some(ino) = history_keys::owner(table, key) else { return Ok(()) };
-                let (last, mut after) = std::mem::replace(&mut previous, (Key::from_slice(key), epoch));
+                let (last, mut after) = std::mem::replace(&mut previous, (Key::from(key), epoch));
                 if *last != *key {
                     (after, versions) = (SnapshotId(0), 0);
                 }

@@ -103,7 +103,7 @@ impl Model {
         for table in tables.iter().copied().filter(|table| *table != Table::Sys) {
             let mut wanted = self.records(table)?;
             state.scan(table, &[], &[0xff; 300], &mut |key, value| {
-                let key = Key::from_slice(key);
+                let key = Key::from(key);
                 match wanted.remove(&key) {
                     Some(new) if new == value => {}
                     Some(new) => changes.push((table, key, Some(new))),

@@ -77,7 +77,7 @@ fn conforms_on_a_real_disk() {
 }
 
 fn put(key: u64, value: &[u8]) -> WriteBatch {
-    let writes = vec![(Table::Inode, Key::from_slice(&key.to_be_bytes()), Some(Bytes::copy_from_slice(value)))];
+    let writes = vec![(Table::Inode, Key::from(&key.to_be_bytes()), Some(Bytes::copy_from_slice(value)))];
     WriteBatch { expect: vec![], writes }
 }
 
@@ -338,7 +338,7 @@ fn a_full_disk_commits_what_it_has_admitted_and_gets_the_space_of_deletions_back
         if store.reserve(PendingWrites { records: 50, bytes: 0 }, SpaceClaim::Essential).is_err() {
             store.shrink().unwrap();
         }
-        commit(keys(round).map(|key| (Table::Inode, Key::from_slice(&key.to_be_bytes()), None)).collect());
+        commit(keys(round).map(|key| (Table::Inode, Key::from(&key.to_be_bytes()), None)).collect());
     }
     store.shrink().unwrap();
     store.reserve(pending, SpaceClaim::Growth).unwrap();

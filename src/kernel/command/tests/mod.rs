@@ -16,7 +16,7 @@ use crate::ports::clock::Timestamp;
 const NOW: Timestamp = Timestamp { sec: -5, nsec: 999_999_999 };
 
 fn name(text: &str) -> SmallBytes {
-    SmallBytes::from_slice(text.as_bytes())
+    SmallBytes::from(text.as_bytes())
 }
 
 fn commands_v1() -> Vec<Command> {

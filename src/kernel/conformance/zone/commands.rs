@@ -150,12 +150,12 @@ impl Commands {
     }
 
     fn name(&mut self) -> SmallBytes {
-        SmallBytes::from_slice(format!("name-{}", self.below(NAMES)).as_bytes())
+        SmallBytes::from(format!("name-{}", self.below(NAMES)).as_bytes())
     }
 
     fn attribute(&mut self) -> SmallBytes {
         let names = ["user.a", "user.b", "security.capability", "trusted.x"];
-        SmallBytes::from_slice(names[self.below(4) as usize].as_bytes())
+        SmallBytes::from(names[self.below(4) as usize].as_bytes())
     }
 
     fn kind(&mut self) -> NewKind {

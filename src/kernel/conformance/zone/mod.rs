@@ -48,7 +48,7 @@ pub fn run(harness: &mut dyn Harness) {
 fn create(zone: &dyn Zone, name: &str, kind: NewKind) -> Result<Ino> {
     let command = Command::Create {
         parent: Ino::ROOT,
-        name: SmallBytes::from_slice(name.as_bytes()),
+        name: SmallBytes::from(name.as_bytes()),
         ino: zone.allocate_ino()?,
         kind,
         mode: 0o644,
@@ -142,7 +142,7 @@ fn reads_see_one_state(zone: &dyn Zone) {
         for n in 0..400 {
             create(zone, &n.to_string(), NewKind::Regular).unwrap();
             if n % 3 == 0 {
-                let name = SmallBytes::from_slice((n / 2).to_string().as_bytes());
+                let name = SmallBytes::from((n / 2).to_string().as_bytes());
                 let _ = zone.propose(&Command::Unlink { parent: Ino::ROOT, name, keep: n % 2 == 0, now: zone.now() });
             }
             if n % 50 == 0 {
@@ -244,7 +244,7 @@ fn ranges_agree(zone: &dyn Zone, model: &Records, commands: &mut Commands) {
 fn part(state: &dyn MetaRead, table: Table, range: (&[u8], &[u8]), back: bool, limit: usize) -> Vec<(Key, Bytes)> {
     let mut seen = Vec::new();
     let mut visit = |key: &[u8], value: &[u8]| {
-        seen.push((Key::from_slice(key), Bytes::copy_from_slice(value)));
+        seen.push((Key::from(key), Bytes::copy_from_slice(value)));
         if seen.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
     if back {
@@ -274,7 +274,7 @@ fn dump(zone: &dyn Zone) -> Map {
         for table in Table::ALL {
             state.scan(table, &[], &[0xff; 300], &mut |key, value| {
                 if table != Table::Sys || key != APPLIED_KEY.as_bytes() {
-                    map.insert((table, Key::from_slice(key)), Bytes::copy_from_slice(value));
+                    map.insert((table, Key::from(key)), Bytes::copy_from_slice(value));
                 }
                 ControlFlow::Continue(())
             })?;

@@ -87,7 +87,7 @@ impl NexusFs {
     pub fn mount_zone(&self, parent: FileId, name: &[u8], target: &MountTarget) -> Result<()> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
-        let name = SmallBytes::from_slice(Name::new(name)?.as_bytes());
+        let name = SmallBytes::from(Name::new(name)?.as_bytes());
         let target = model::encode(target)?.to_vec();
         let command = Command::MountZone { parent: dir, name, replace: false, target, now: zone.now() };
         zone.propose(&command).map(drop)
@@ -97,7 +97,7 @@ impl NexusFs {
     pub fn unmount_zone(&self, parent: FileId, name: &[u8]) -> Result<()> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
-        let name = SmallBytes::from_slice(Name::new(name)?.as_bytes());
+        let name = SmallBytes::from(Name::new(name)?.as_bytes());
         zone.propose(&Command::UnmountZone { parent: dir, name, now: zone.now() }).map(drop)
     }
 }

@@ -262,5 +262,5 @@ pub(crate) fn child(index: ZoneIndex, dentry: &Dentry) -> FileId {
 
 /// Validates a name and converts it for use in a command.
 pub(crate) fn checked_name(name: &[u8]) -> Result<SmallBytes> {
-    Ok(SmallBytes::from_slice(Name::new(name)?.as_bytes()))
+    Ok(SmallBytes::from(Name::new(name)?.as_bytes()))
 }

@@ -98,7 +98,7 @@ impl NexusFs {
         }
         let command = Command::SetXattr {
             ino,
-            name: SmallBytes::from_slice(name),
+            name: SmallBytes::from(name),
             value: value.to_vec(),
             mode: flags.mode,
             kill_setgid: flags.kill_setgid,
@@ -158,7 +158,7 @@ impl NexusFs {
         let namespace = Namespace::of(name)?;
         let (zone, ino) = self.router.resolve(file)?;
         namespace.check_change(&existing_inode(&*zone, ino)?)?;
-        let command = Command::RemoveXattr { ino, name: SmallBytes::from_slice(name), now: zone.now() };
+        let command = Command::RemoveXattr { ino, name: SmallBytes::from(name), now: zone.now() };
         self.authorship.propose(&*zone, command).map(|_| ())
     }
 }

@@ -14,13 +14,13 @@ use crate::model::{self, MountTarget};
 fn mount(parent: Ino, name: &str, replace: bool) -> Command {
     let target = MountTarget { zone: [7; 16], name: "project".into(), addresses: vec!["a:1".into()] };
     let target = model::encode(&target).unwrap().to_vec();
-    Command::MountZone { parent, name: SmallBytes::from_slice(name.as_bytes()), replace, target, now: NOW }
+    Command::MountZone { parent, name: SmallBytes::from(name.as_bytes()), replace, target, now: NOW }
 }
 
 const NOW: Timestamp = Timestamp { sec: 1, nsec: 0 };
 
 fn unmount(parent: Ino, name: &str) -> Command {
-    Command::UnmountZone { parent, name: SmallBytes::from_slice(name.as_bytes()), now: NOW }
+    Command::UnmountZone { parent, name: SmallBytes::from(name.as_bytes()), now: NOW }
 }
 
 #[test]

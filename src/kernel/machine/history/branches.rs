@@ -83,7 +83,7 @@ pub(super) fn sweep(txn: &mut Txn<'_>, id: BranchId, budget: u32) -> Result<bool
     let ((start, end), mut found) = (keys::range(OVERLAY, &[id.0]), Vec::new());
     txn.try_scan(Table::Sys, &start, &end, &mut |stored, record| {
         let (table, key) = keys::parse_inner(stored)?;
-        found.push((Key::from_slice(stored), pinned_extent(table, key, record)?));
+        found.push((Key::from(stored), pinned_extent(table, key, record)?));
         Ok(if found.len() < budget as usize { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
     let more = found.len() >= budget as usize;

@@ -94,7 +94,7 @@ pub(super) fn prune(txn: &mut Txn<'_>, saved_keys: &[Bytes]) -> Result<()> {
     for saved in saved_keys {
         let (table, key, epoch) = history_keys::parse_saved(saved).map_err(|_| Error::Invalid)?;
         let Some(record) = txn.get(Table::Sys, saved)? else { continue };
-        txn.delete(Table::Sys, Key::from_slice(saved));
+        txn.delete(Table::Sys, Key::from(&saved[..]));
         if let Some(change) = history_keys::change(table, key, epoch) {
             txn.delete(Table::Sys, change);
         }

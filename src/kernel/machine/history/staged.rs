@@ -29,7 +29,7 @@ pub(super) fn discard(txn: &mut Txn<'_>, id: StagingId) -> Result<Option<Vec<u8>
     txn.try_scan(Table::Sys, &start, &end, &mut |key, value| {
         let [_, _, number] = keys::numbers(key)?;
         is_whole &= number == parts.len() as u64;
-        parts.push(Key::from_slice(key));
+        parts.push(Key::from(key));
         bytes.extend_from_slice(value);
         Ok(ControlFlow::Continue(()))
     })?;

@@ -151,7 +151,7 @@ pub(super) fn note(txn: &mut Txn<'_>, change: &Change<'_>, inodes: impl Iterator
 pub(super) fn sweep(txn: &mut Txn<'_>) -> Result<()> {
     if watches(txn)?.is_empty() {
         let range = history_keys::range(JOURNAL, &[LAST_CHANGE]);
-        for key in collect(txn, range, SWEEP_RECORDS, |key, _| Ok(Key::from_slice(key)))? {
+        for key in collect(txn, range, SWEEP_RECORDS, |key, _| Ok(Key::from(key)))? {
             txn.delete(Table::Sys, key);
         }
     }

@@ -123,7 +123,7 @@ fn listed(txn: &Txn<'_>) -> Result<BTreeSet<Ino>> {
 
 fn store_list(txn: &mut Txn<'_>, dirs: &BTreeSet<Ino>) -> Result<()> {
     match QuotaDirs::encode(dirs) {
-        Some(list) => txn.put(Table::Sys, Key::from_slice(&[QUOTA]), list),
+        Some(list) => txn.put(Table::Sys, Key::from([QUOTA]), list),
         // Without quotas, nothing would delete the records of unlinked files later.
         None => txn.delete_range(Table::Sys, history_keys::range(QUOTA, &[]))?,
     }

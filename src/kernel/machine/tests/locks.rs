@@ -25,7 +25,7 @@ fn lock(member: u64, owner: u64, exclusive: bool, start: u64, end: u64) -> FileL
 fn files() -> State {
     let mut state = State::new();
     for (ino, name) in [(FILE, "file"), (OTHER, "other")] {
-        let name = SmallBytes::from_slice(name.as_bytes());
+        let name = SmallBytes::from(name.as_bytes());
         let (mode, umask, uid, gid, kind) = (0o644, 0, 0, 0, NewKind::Regular);
         state.run(Command::Create { parent: Ino::ROOT, name, ino, kind, mode, umask, uid, gid, now: NOW }).unwrap();
     }

@@ -26,17 +26,17 @@ pub(super) struct State(BTreeMap<(Table, Key), Bytes>);
 
 impl MetaRead for State {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.0.get(&(table, Key::from_slice(key))).cloned())
+        Ok(self.0.get(&(table, Key::from(key))).cloned())
     }
 
     fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        let range = (table, Key::from_slice(start))..(table, Key::from_slice(end));
+        let range = (table, Key::from(start))..(table, Key::from(end));
         let _ = self.0.range(range).try_for_each(|((_, k), v)| visit(k, v));
         Ok(())
     }
 
     fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        let range = (table, Key::from_slice(start))..(table, Key::from_slice(end));
+        let range = (table, Key::from(start))..(table, Key::from(end));
         let _ = self.0.range(range).rev().try_for_each(|((_, k), v)| visit(k, v));
         Ok(())
     }
@@ -168,7 +168,7 @@ impl State {
 }
 
 fn small(text: &str) -> SmallBytes {
-    SmallBytes::from_slice(text.as_bytes())
+    SmallBytes::from(text.as_bytes())
 }
 
 #[test]

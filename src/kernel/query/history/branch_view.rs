@@ -41,7 +41,7 @@ impl BranchView<'_> {
                 (history_keys::overlay(self.id, table, start), history_keys::overlay(self.id, table, end));
             let mut page = Page::default();
             try_scan_sys(self.host, direction, (&start, &end), &mut |stored, record| {
-                let key = Key::from_slice(history_keys::parse_inner(stored)?.1);
+                let key = Key::from(history_keys::parse_inner(stored)?.1);
                 if page.changes.len() >= limit {
                     page.next = Some(key);
                     return Ok(ControlFlow::Break(()));

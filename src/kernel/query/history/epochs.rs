@@ -38,7 +38,7 @@ pub fn visit_values_saved_in(
     let end = history_keys::key(CHANGE, &[epochs.end.0]);
     let mut searched = HashSet::new();
     loop {
-        let copy = |key: &[u8], _: &[u8]| Ok(Key::from_slice(key));
+        let copy = |key: &[u8], _: &[u8]| Ok(Key::from(key));
         let changes = read(zone, |state| collect(state, (start.clone(), end.clone()), PAGE_RECORDS, copy))?;
         let Some(last) = changes.last() else { return Ok(()) };
         start = successor(last);
@@ -111,7 +111,7 @@ impl Search {
         needs: &mut Needs,
         values: &mut Vec<SavedValue>,
     ) -> Result<ControlFlow<()>> {
-        let copy = |key: &[u8], record: &[u8]| Ok((Key::from_slice(key), record.get(1..).map(Bytes::copy_from_slice)));
+        let copy = |key: &[u8], record: &[u8]| Ok((Key::from(key), record.get(1..).map(Bytes::copy_from_slice)));
         let rest = (self.keys.start.clone(), self.keys.end.clone());
         let Some((saved, value)) = collect(state, rest, 1, copy)?.pop() else { return Ok(ControlFlow::Break(())) };
         let (table, key, epoch) = history_keys::parse_saved(&saved)?;

@@ -31,7 +31,7 @@ pub(super) fn scan_layered(
     read_page: impl Fn(&[u8], &[u8], usize) -> Result<Page>,
     visit: &mut Visitor<'_>,
 ) -> Result<()> {
-    let (mut start, mut end, mut limit) = (Key::from_slice(start), Key::from_slice(end), FIRST_PAGE_KEYS);
+    let (mut start, mut end, mut limit) = (Key::from(start), Key::from(end), FIRST_PAGE_KEYS);
     while start < end {
         let Page { changes, next } = read_page(&start, &end, limit)?;
         let boundary = next.map(|mut key| {

@@ -61,7 +61,7 @@ pub fn visit_saved_values_of(
 ) -> Result<()> {
     let Some(mut needs) = Needs::of(zone, selects)? else { return Ok(()) };
     let (mut start, end) = match table {
-        Some(table) => (Key::from_slice(&[SAVED, table as u8]), Key::from_slice(&[SAVED, table as u8 + 1])),
+        Some(table) => (Key::from([SAVED, table as u8]), Key::from([SAVED, table as u8 + 1])),
         None => history_keys::range(SAVED, &[]),
     };
     let mut previous = (Key::new(), SnapshotId(0));
@@ -69,7 +69,7 @@ pub fn visit_saved_values_of(
         let (mut values, mut is_last) = (Vec::new(), true);
         zone.read_committed(&mut |state| {
             let copy =
-                |key: &[u8], record: &[u8]| Ok((Key::from_slice(key), record.get(1..).map(Bytes::copy_from_slice)));
+                |key: &[u8], record: &[u8]| Ok((Key::from(key), record.get(1..).map(Bytes::copy_from_slice)));
             let page = collect(state, (start.clone(), end.clone()), PAGE_RECORDS, copy)?;
             is_last = page.len() < PAGE_RECORDS;
             for (saved, value) in page {

@@ -68,7 +68,7 @@ impl<'a> SnapshotView<'a> {
             let (_, key, epoch) = history_keys::parse_saved(saved)?;
             if current.as_slice() != key {
                 // Keys that have only older values count too, or a short scan could read the whole history.
-                (current, seen) = (Key::from_slice(key), seen + 1);
+                (current, seen) = (Key::from(key), seen + 1);
                 if seen > limit {
                     page.next = Some(current.clone());
                     return Ok(ControlFlow::Break(()));

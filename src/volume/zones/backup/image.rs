@@ -60,7 +60,7 @@ impl Image {
                 if is_foreign(blob) {
                     found.foreign_extents.entry(blob).or_default().push(blob_offset..blob_offset.saturating_add(len));
                 } else if blob.is_some() && !self.zone.is_entitled(blob, blob_offset, len) {
-                    found.withheld.insert(Key::from_slice(key));
+                    found.withheld.insert(Key::from(key));
                 }
                 Ok(ControlFlow::Continue(()))
             })?;

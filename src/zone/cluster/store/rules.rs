@@ -156,7 +156,7 @@ impl Rules<'_> {
     }
 
     fn delete(&mut self, key: &[u8]) {
-        self.applied.writes.push((Table::Sys, Key::from_slice(key), None));
+        self.applied.writes.push((Table::Sys, Key::from(key), None));
     }
 }
 

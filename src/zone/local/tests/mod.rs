@@ -65,7 +65,7 @@ fn on_disk(disk: &SimDisk, config: ZoneConfig) -> Result<(LocalZone, Arc<FileCon
 }
 
 fn name(text: &str) -> SmallBytes {
-    SmallBytes::from_slice(text.as_bytes())
+    SmallBytes::from(text.as_bytes())
 }
 
 fn create(ino: u64, text: &str) -> Command {
@@ -119,7 +119,7 @@ impl Commands {
             state.scan(Table::Dentry, &[], &[0xff; 17], &mut |key, value| {
                 let (parent, _) = keys::parse_pair(key).unwrap();
                 let dentry: nexus_kernel::model::Dentry = nexus_kernel::model::decode("dentry", value).unwrap();
-                entries.push((Ino(parent), SmallBytes::from_slice(&dentry.name), dentry.ino));
+                entries.push((Ino(parent), SmallBytes::from(&dentry.name[..]), dentry.ino));
                 ControlFlow::Continue(())
             })
         })

@@ -88,7 +88,7 @@ fn reads_as_a_plain_map_would() {
                 (0, None) if !view.active.is_empty() => view.freeze(),
                 (1, Some(frozen)) => {
                     let writes: Vec<_> =
-                        frozen.iter().map(|(t, key, change)| (t, Key::from_slice(key), change.clone())).collect();
+                        frozen.iter().map(|(t, key, change)| (t, Key::from(key), change.clone())).collect();
                     store.commit(&WriteBatch { expect: Vec::new(), writes }, Durability::Durable).unwrap();
                     let base = Base::newest(store.clone()).unwrap();
                     let first_new_ino = base.first_new_ino().unwrap();

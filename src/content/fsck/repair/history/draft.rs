@@ -46,12 +46,12 @@ impl<'a> Draft<'a> {
     /// Returns the records of one kind that the zone or branch has itself.
     pub(super) fn records(&self, branch: Option<BranchId>, kind: u8) -> Result<Records> {
         let prefix =
-            branch.map_or_else(|| Key::from_slice(&[kind]), |id| history_keys::overlay(id, Table::Sys, &[kind]));
+            branch.map_or_else(|| Key::from([kind]), |id| history_keys::overlay(id, Table::Sys, &[kind]));
         let mut found = Records::new();
         scan_prefix(self, &prefix, |key, value| {
             let (key, value) =
                 if branch.is_some() { (key.get(prefix.len() - 1..), value.get(1..)) } else { (Some(key), Some(value)) };
-            found.extend(key.map(Key::from_slice).zip(value.map(Bytes::copy_from_slice)));
+            found.extend(key.map(Key::from).zip(value.map(Bytes::copy_from_slice)));
             Ok(())
         })?;
         Ok(found)
@@ -94,7 +94,7 @@ impl<'a> Draft<'a> {
     }
 
     fn own(&self, table: Table, start: &[u8], end: &[u8]) -> impl DoubleEndedIterator<Item = (&[u8], &Option<Bytes>)> {
-        let (start, end) = ((table, Key::from_slice(start)), (table, Key::from_slice(end.max(start))));
+        let (start, end) = ((table, Key::from(start)), (table, Key::from(end.max(start))));
         self.writes
             .range((Bound::Included(start), Bound::Excluded(end)))
             .map(|((_, key), value)| (key.as_slice(), value))
@@ -103,7 +103,7 @@ impl<'a> Draft<'a> {
 
 impl MetaRead for Draft<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
-        self.writes.get(&(table, Key::from_slice(key))).map_or_else(|| self.base.get(table, key), |own| Ok(own.clone()))
+        self.writes.get(&(table, Key::from(key))).map_or_else(|| self.base.get(table, key), |own| Ok(own.clone()))
     }
 
     fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {

@@ -107,7 +107,7 @@ impl HistoryRepair<'_> {
                         format!("branch {:016x}: dropped, as its record and base are unknown", id.0)
                     }
                 };
-                found.push((Key::from_slice(key), text));
+                found.push((Key::from(key), text));
                 Ok(())
             })?;
         }
@@ -194,7 +194,7 @@ impl HistoryRepair<'_> {
             head.names = NameIndex::Complete;
         }
         if needs_head || has_quotas || old_head.is_some() || !wanted.is_empty() {
-            wanted.entry(HEAD).or_default().insert(Key::from_slice(&[HEAD]), model::encode(&head)?);
+            wanted.entry(HEAD).or_default().insert(Key::from([HEAD]), model::encode(&head)?);
         }
         let mut kinds = vec![
             (HEAD, "history head"),

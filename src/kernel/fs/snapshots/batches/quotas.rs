@@ -95,7 +95,7 @@ impl Coverage<'_> {
 
     fn inside(&mut self, mut dir: Ino) -> Result<QuotaSet> {
         if self.dirs.contains(Quota::WHOLE_BRANCH) {
-            return Ok(QuotaSet::from_slice(&[Quota::WHOLE_BRANCH]));
+            return Ok(QuotaSet::from([Quota::WHOLE_BRANCH]));
         }
         let mut unknown = Vec::new();
         let mut found = loop {

@@ -269,7 +269,7 @@ fn a_blob_dropped_by_one_zone_is_fetched_through_another() {
     // One member does not learn that the outer zone has dropped the blob.
     let (a, others) = &zones[0];
     nodes[1].handle.block_on(others[0].zone().group().shut_down());
-    let name = SmallBytes::from_slice(b"file");
+    let name = SmallBytes::from(b"file");
     a.zone().propose(&Command::Unlink { parent: Ino::ROOT, name, keep: false, now: a.zone().now() }).unwrap();
     a.zone().propose(&Command::SealBlob { blob, len: 100 }).unwrap();
     a.zone().propose(&Command::DropBlob { blob }).unwrap();
@@ -315,7 +315,7 @@ fn the_copy_of_a_blob_that_lived_between_two_passes_is_freed() {
     }
     refer(&writer, dropped);
     let zone = holder.zone();
-    let name = SmallBytes::from_slice(b"file");
+    let name = SmallBytes::from(b"file");
     zone.propose(&Command::Unlink { parent: Ino::ROOT, name, keep: false, now: zone.now() }).unwrap();
     zone.propose(&Command::SealBlob { blob: dropped, len: 100 }).unwrap();
     zone.propose(&Command::DropBlob { blob: dropped }).unwrap();

@@ -147,7 +147,7 @@ const ROOT: NewRoot = NewRoot { hash_seed: 3, mode: 0o755, uid: 0, gid: 0, withi
 fn create(zone: &dyn Zone, name: &str) -> Result<()> {
     let command = Command::Create {
         parent: Ino::ROOT,
-        name: SmallBytes::from_slice(name.as_bytes()),
+        name: SmallBytes::from(name.as_bytes()),
         ino: zone.allocate_ino()?,
         kind: NewKind::Regular,
         mode: 0o644,

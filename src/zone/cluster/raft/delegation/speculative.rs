@@ -186,7 +186,7 @@ mod tests {
     }
 
     fn command(zone: &DirectZone, random: &mut Rng) -> Command {
-        let mut name = || SmallBytes::from_slice(&[b'a' + random.u8(..6)]);
+        let mut name = || SmallBytes::from([b'a' + random.u8(..6)]);
         let (parent, name, new_name, now) = (Ino::ROOT, name(), name(), Timestamp::default());
         match random.u64(..4) {
             0 => Command::Unlink { parent, name, keep: false, now },

@@ -360,7 +360,7 @@ mod tests {
     }
 
     fn unlink(parent: u64) -> Command {
-        let (name, now) = (SmallBytes::from_slice(b"x"), Timestamp::default());
+        let (name, now) = (SmallBytes::from(b"x"), Timestamp::default());
         Command::Unlink { parent: Ino(parent), name, keep: false, now }
     }
 

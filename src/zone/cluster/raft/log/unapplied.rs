@@ -159,7 +159,7 @@ mod tests {
     fn create(index: u64, parent: u64, name: &[u8]) -> Entry {
         let command = Command::Create {
             parent: Ino(parent),
-            name: SmallBytes::from_slice(name),
+            name: SmallBytes::from(name),
             ino: Ino(1000 + index),
             kind: NewKind::Regular,
             mode: 0o644,

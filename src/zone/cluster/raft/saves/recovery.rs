@@ -192,7 +192,7 @@ impl Recovery<'_> {
                 return Ok(true);
             }
         }
-        let command = Command::Unlink { parent, name: SmallBytes::from_slice(name), keep: true, now: zone.now() };
+        let command = Command::Unlink { parent, name: SmallBytes::from(&name[..]), keep: true, now: zone.now() };
         // Another member may have used the file since the check above, so the command carries the condition too.
         let outcome = match zone.propose_if(&command, Some(&condition)) {
             Err(Error::Stale | Error::NotFound | Error::NotPermitted) => return Ok(true),

@@ -102,7 +102,7 @@ impl Incoming {
             let table = Table::ALL.into_iter().find(|known| *known as u8 == table);
             let table =
                 table.ok_or_else(|| Error::UnknownVersion("a Raft snapshot contains an unknown table".into()))?;
-            batch.writes.push((table, Key::from_slice(&key), Some(value)));
+            batch.writes.push((table, Key::from(&key[..]), Some(value)));
         }
         if self.at_witness {
             witness::retain_kept(&mut batch.writes);
@@ -134,7 +134,7 @@ mod tests {
                 let table = Table::ALL[random.usize(..9)];
                 let key: Vec<u8> = (0..1 + random.u64(..60)).map(|_| random.u8(..)).collect();
                 let value = vec![random.u8(..); random.usize(..2000)];
-                batch.writes.push((table, Key::from_slice(&key), Some(value.into())));
+                batch.writes.push((table, Key::from(&key[..]), Some(value.into())));
             }
             from.commit(&batch, Durability::Buffered).unwrap();
         }
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn witness_snapshot_has_only_membership_records() {
         let from: Arc<dyn Metastore> = Arc::new(MemoryMetastore::new());
-        let pair = |table, key: &[u8]| (table, Key::from_slice(key), Some(Bytes::from_static(b"x")));
+        let pair = |table, key: &[u8]| (table, Key::from(key), Some(Bytes::from_static(b"x")));
         let writes = vec![
             pair(Table::Inode, b"zone/ca"),
             pair(Table::Dentry, b"12345678name"),

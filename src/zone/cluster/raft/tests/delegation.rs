@@ -174,7 +174,7 @@ fn an_inode_leaves_the_scope_only_after_its_changes_have_committed() {
     // A create beyond the delegated range requests a new scope, which also takes in the hot file.
     let ino = std::iter::repeat_with(|| holder.allocate_ino().unwrap()).find(|ino| !scope().has(*ino)).unwrap();
     holder.behind().unwrap().opened(ino, 1);
-    let name = SmallBytes::from_slice(b"new");
+    let name = SmallBytes::from(b"new");
     let kind = NewKind::Regular;
     let now = holder.now();
     holder
@@ -269,7 +269,7 @@ fn members_hold_delegations_for_separate_directories() {
     }
     // rmdir must fail on a non-empty directory, even if only the holder knows of its entries.
     let remove = |zone: &RaftZone, name: &str| {
-        let (parent, name, now) = (Ino::ROOT, SmallBytes::from_slice(name.as_bytes()), zone.now());
+        let (parent, name, now) = (Ino::ROOT, SmallBytes::from(name.as_bytes()), zone.now());
         zone.propose(&Command::RemoveDir { parent, name, keep: false, now })
     };
     assert_eq!(remove(&c, "of a"), Err(Error::NotEmpty));
@@ -297,7 +297,7 @@ fn alternating_members_get_single_machine_results() {
         let zone = &zones[random.usize(..3)];
         let until = Instant::now() + Duration::from_millis(200 + random.u64(..900));
         while Instant::now() < until {
-            let mut name = || SmallBytes::from_slice(&[b'a' + random.u8(..8)]);
+            let mut name = || SmallBytes::from([b'a' + random.u8(..8)]);
             let (parent, name, new_name, now) = (Ino::ROOT, name(), name(), NOBODY);
             let command = match random.u64(..4) {
                 0 => Command::Unlink { parent, name, keep: false, now },

@@ -62,7 +62,7 @@ fn snapshot_chunks() {
     let from: Arc<dyn Metastore> = Arc::new(MemoryMetastore::new());
     let mut write = WriteBatch::default();
     for n in 0..20u8 {
-        write.writes.push((Table::ALL[n as usize % 9], Key::from_slice(&[n; 9]), Some(vec![n; 30].into())));
+        write.writes.push((Table::ALL[n as usize % 9], Key::from([n; 9]), Some(vec![n; 30].into())));
     }
     from.commit(&write, Durability::Buffered).unwrap();
     let piece = Outgoing::new(from.snapshot().unwrap()).piece().unwrap().unwrap();

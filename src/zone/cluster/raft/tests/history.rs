@@ -117,7 +117,7 @@ fn the_old_copy_of_a_shared_directory_takes_no_snapshot_or_patch() {
     let (inside, outside) = (create_in(&a, below, "file", NewKind::Regular).unwrap(), create(&a, "file").unwrap());
     let target =
         model::encode(&MountTarget { zone: [7; 16], name: "z".into(), addresses: Vec::new() }).unwrap().to_vec();
-    let name = SmallBytes::from_slice(b"shared");
+    let name = SmallBytes::from(b"shared");
     a.propose(&Command::MountZone { parent: Ino::ROOT, name, replace: true, target, now: a.now() }).unwrap();
     assert_eq!(snapshot(&b, below, "late"), Err(Error::Remote));
     assert_eq!(b.propose(&removal(below, "file", inside)), Err(Error::Conflict));

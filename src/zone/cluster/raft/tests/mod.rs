@@ -304,7 +304,7 @@ fn create(zone: &RaftZone, name: &str) -> Result<Ino> {
 fn create_in(zone: &RaftZone, parent: Ino, name: &str, kind: NewKind) -> Result<Ino> {
     let command = Command::Create {
         parent,
-        name: SmallBytes::from_slice(name.as_bytes()),
+        name: SmallBytes::from(name.as_bytes()),
         ino: zone.allocate_ino()?,
         kind,
         mode: 0o644,
@@ -525,7 +525,7 @@ fn changes_wait_while_a_zone_is_paused_and_none_is_lost() {
     assert_eq!(a.usage().unwrap().inodes, before);
     let target = nexus_kernel::model::MountTarget { zone: [9; 16], name: "inner".into(), addresses: Vec::new() };
     let target = nexus_kernel::model::encode(&target).unwrap().to_vec();
-    let (parent, name, now) = (Ino::ROOT, SmallBytes::from_slice(b"dir"), a.now());
+    let (parent, name, now) = (Ino::ROOT, SmallBytes::from(b"dir"), a.now());
     pause.end_with(|mark| Command::MountFilled { parent, name, mark, target, now }).unwrap();
     let replies: Vec<_> = waiting.into_iter().map(|waiting| waiting.join().unwrap().map(drop)).collect();
     assert_eq!(

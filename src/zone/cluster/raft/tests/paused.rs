@@ -59,7 +59,7 @@ fn pause() -> Command {
 fn create_command(zone: &RaftZone, parent: Ino, name: &str) -> Command {
     Command::Create {
         parent,
-        name: SmallBytes::from_slice(name.as_bytes()),
+        name: SmallBytes::from(name.as_bytes()),
         ino: zone.allocate_ino().unwrap(),
         kind: NewKind::Regular,
         mode: 0o644,
@@ -74,7 +74,7 @@ fn create_command(zone: &RaftZone, parent: Ino, name: &str) -> Command {
 fn fill(zone: &RaftZone, name: &str) -> Command {
     let target = nexus_kernel::model::MountTarget { zone: [9; 16], name: name.into(), addresses: Vec::new() };
     let target = nexus_kernel::model::encode(&target).unwrap().to_vec();
-    let name = SmallBytes::from_slice(name.as_bytes());
+    let name = SmallBytes::from(name.as_bytes());
     Command::MountFilled { parent: Ino::ROOT, name, mark: MARK.to_vec(), target, now: zone.now() }
 }
 

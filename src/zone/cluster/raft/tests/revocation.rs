@@ -22,9 +22,9 @@ pub(super) fn write(zone: &RaftZone, ino: Ino, len: u64) -> Command {
 fn rename(zone: &RaftZone, from: &str, to: &str) -> Command {
     Command::Rename {
         parent: Ino::ROOT,
-        name: SmallBytes::from_slice(from.as_bytes()),
+        name: SmallBytes::from(from.as_bytes()),
         new_parent: Ino::ROOT,
-        new_name: SmallBytes::from_slice(to.as_bytes()),
+        new_name: SmallBytes::from(to.as_bytes()),
         mode: RenameMode::Replace,
         whiteout: None,
         keep: false,

@@ -37,7 +37,7 @@ fn apply(zone: &DirectZone, layer: &DirtyExtents, ino: Ino) {
 }
 
 fn file(zone: &dyn Zone, name: &str) -> Ino {
-    let (parent, name, ino) = (Ino::ROOT, SmallBytes::from_slice(name.as_bytes()), zone.allocate_ino().unwrap());
+    let (parent, name, ino) = (Ino::ROOT, SmallBytes::from(name.as_bytes()), zone.allocate_ino().unwrap());
     let (kind, now) = (NewKind::Regular, Timestamp::default());
     zone.propose(&Command::Create { parent, name, ino, kind, mode: 0o644, umask: 0, uid: 0, gid: 0, now }).unwrap();
     ino

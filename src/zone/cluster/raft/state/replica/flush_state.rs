@@ -137,7 +137,7 @@ impl FlushGuard<'_> {
 fn commit(metastore: &dyn Metastore, changes: &MemTable, mark: &AppliedState) -> Result<()> {
     let mut batch = WriteBatch::default();
     batch.writes.reserve_exact(changes.len() + 1);
-    batch.writes.extend(changes.iter().map(|(table, key, change)| (table, Key::from_slice(key), change.clone())));
+    batch.writes.extend(changes.iter().map(|(table, key, change)| (table, Key::from(key), change.clone())));
     batch.writes.push((Table::Sys, keys::sys(APPLIED_KEY), Some(model::encode(mark)?)));
     metastore.commit(&batch, Durability::Durable)
 }
