@@ -6,6 +6,7 @@
 mod fixtures;
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use crate::ordinary_user::as_nobody;
 use crate::sandbox::{Ended, PROGRAM, Sandbox};
@@ -73,6 +74,14 @@ fn every_json_key_and_metric_of_a_zone_with_a_store_is_still_reported() {
     let output = run_script("zone-store", &["list", PROGRAM]);
     assert_reports(&output, include_str!("b860cc86/zone-store-output.txt"));
     assert_reports(&output, include_str!("20214b5f/zone-store-output.txt"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_rust_examples_and_the_code_of_the_guide_still_run() {
+    let program = Path::new(PROGRAM).with_file_name("examples/released_programs");
+    assert!(program.exists(), "{} is missing: cargo build --workspace --examples", program.display());
+    run_script("use-library", &[program.to_str().unwrap()]);
 }
 
 #[test]
