@@ -44,10 +44,11 @@ disable_new_services() {
 }
 
 # Debian starts and enables the servers that it installs, some on every address. The tests start their own.
-install_packages() (
+install_without_services() (
+    # This fails while another apt is installing, whose services must be left alone.
+    apt-get check -q || exit
     policy=/usr/sbin/policy-rc.d
-    log=$(mktemp)
-    temporary=("$log")
+    temporary=()
     services=$(enabled_services)
     trap 'disable_new_services "$services"; rm -f "${temporary[@]}"' EXIT
     if [ ! -e $policy ]; then
@@ -55,13 +56,30 @@ install_packages() (
         printf '#!/bin/sh\nexit 101\n' >$policy
         chmod 755 $policy
     fi
-    export DEBIAN_FRONTEND=noninteractive
-    install=(apt-get install -y -q --no-install-recommends "$@")
-    # The package lists may be old or missing.
-    if ! { "${install[@]}" || { apt-get update -q; "${install[@]}"; }; } </dev/null >"$log" 2>&1; then
-        tail -20 "$log" >&2
-        return 1
-    fi
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends "$@"
+)
+
+# Runs the command $2... with its output in the file $1, and repeats it for up to ten minutes while another apt holds a lock,
+# as one does on a machine that has just booted. apt's own DPkg::Lock::Timeout does not cover its lists and downloads.
+when_apt_is_free() {
+    local log=$1 deadline=$((SECONDS + 600)) has_said=''
+    until LC_ALL=C "${@:2}" </dev/null >"$log" 2>&1; do
+        grep -q '^E: Could not get lock' "$log" && [ $SECONDS -lt $deadline ] || return 1
+        [ -n "$has_said" ] || echo "waiting for another apt to finish"
+        has_said=yes
+        sleep 2
+    done
+}
+
+install_packages() (
+    log=$(mktemp)
+    trap 'rm -f "$log"' EXIT
+    when_apt_is_free "$log" install_without_services "$@" && exit
+    # The package lists may be old or missing. An update that fails for one source still refreshes the others.
+    when_apt_is_free "$log" apt-get update -q || true
+    when_apt_is_free "$log" install_without_services "$@" && exit
+    tail -20 "$log" >&2
+    exit 1
 )
 
 # The compiler must be there; all else can be installed.

@@ -7,6 +7,17 @@
 target_root=${NEXUS_ARM64_ROOT-}
 # The prefix of the names of the target's binutils.
 tool_prefix=${target_root:+aarch64-linux-gnu-}
+# Not the machine's own bundle, which also has the authorities that its administrator has added.
+AUTHORITIES=$target_root/usr/share/ca-certificates/mozilla
+
+# Sets $busybox and $fusermount, or calls `die` with the packages that the container image lacks.
+find_image_parts() {
+    local path=$target_root/usr/bin:$target_root/bin missing=()
+    busybox=$(PATH=$path command -v busybox) || missing+=(busybox)
+    fusermount=$(PATH=$path command -v fusermount3) || missing+=(fuse3)
+    [ -d "$AUTHORITIES" ] || missing+=(ca-certificates)
+    [ ${#missing[@]} = 0 ] || die "packages for the container image are missing: apt-get install ${missing[*]}"
+}
 
 # Runs a program of the target.
 on_target() {

@@ -38,3 +38,9 @@ fn the_installer_loads_and_removes_the_apparmor_profile() {
 fn an_installed_package_starts_no_service() {
     run("starts_no_service");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn packages_are_installed_once_another_apt_has_finished() {
+    run("waits_for_another_apt");
+}

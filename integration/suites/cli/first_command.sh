@@ -2,11 +2,13 @@
 # The cases of first_command.rs. Overlays keep the machine as it is. sudo is real, and cargo is a stand-in that delivers PROGRAM.
 # usage: first_command.sh CHECKOUT PROGRAM CASE     as root, in new namespaces and an empty directory
 set -euxo pipefail
+# shellcheck source=integration/polling/polling.sh
+. "$1/integration/polling/polling.sh"
 box=$PWD home=$PWD/home checkout=$PWD/home/nexus
 chmod 755 .
 mkdir -p layers "$checkout" "$home/.cargo/bin"
 mount -t tmpfs none layers
-for dir in /etc /usr /sbin /var/lib /var/log; do
+for dir in /etc /usr /sbin /var/cache /var/lib /var/log; do
     [ ! -L $dir ] || continue
     mkdir -p "layers$dir"/{upper,work}
     mount -t overlay none -o "lowerdir=$dir,upperdir=layers$dir/upper,workdir=layers$dir/work" $dir
@@ -103,11 +105,55 @@ starts_no_service() {
     mkdir -p $wants /etc/rc2.d
     ln -s /dev/null $wants/earlier.service
     stand_in /usr/local/bin/apt-get "
+        [ \$1 = install ] || exit 0
         /usr/sbin/policy-rc.d; echo \$? >$box/policy
         ln -s /dev/null $wants/later.service; ln -s /dev/null /etc/rc2.d/S01later"
     PATH=$system_path env -C "$checkout" bash -c '. scripts/lib/common.sh; need later-server:later'
     [ "$(<policy)" = 101 ]
     [[ -L $wants/earlier.service && ! -L $wants/later.service && ! -L /etc/rc2.d/S01later && ! -e /usr/sbin/policy-rc.d ]]
+}
+
+# Holds one of apt's locks until the process is killed.
+hold() {
+    python3 -c 'import fcntl, signal, sys
+lock = open(sys.argv[1], "w")
+fcntl.lockf(lock, fcntl.LOCK_EX)
+open(sys.argv[2], "w")
+signal.pause()' "$1" "${1##*/}.held" &
+    wait_until test -e "${1##*/}.held"
+}
+
+has_waited() { [ "$(grep -c '^waiting for another apt' said)" = "$1" ]; }
+
+# apt is real. Its only source has one package, which is not in its lists yet.
+waits_for_another_apt() {
+    local wants=/etc/systemd/system/multi-user.target.wants installer updater script
+    command -v apt-get || { echo "skipped: this needs apt"; return; }
+    mkdir -p package/{DEBIAN,usr/bin} source $wants
+    printf '%s\n' 'Package: later' 'Version: 1' 'Architecture: all' 'Maintainer: nobody' 'Description: none' >package/DEBIAN/control
+    stand_in package/usr/bin/later-program true
+    chmod -R u=rwX,go=rX,g-s package
+    dpkg-deb --build package source/later.deb
+    printf '%s\n' "$(<package/DEBIAN/control)" 'Filename: ./later.deb' "Size: $(stat -c %s source/later.deb)" \
+        "SHA256: $(sha256sum <source/later.deb | cut -d ' ' -f 1)" >source/Packages
+    rm -rf /etc/apt/sources.list.d/* /var/lib/apt/lists/*
+    echo "deb [trusted=yes] file:$box/source ./" >/etc/apt/sources.list
+
+    hold /var/lib/dpkg/lock-frontend
+    installer=$!
+    hold /var/lib/apt/lists/lock
+    updater=$!
+    PATH=$system_path env -C "$checkout" bash -c '. scripts/lib/common.sh; need later-program:later' >said &
+    script=$!
+    wait_until has_waited 1
+    # The other apt starts and enables its services as usual.
+    [ ! -e /usr/sbin/policy-rc.d ]
+    ln -s /dev/null $wants/other.service
+    kill $installer
+    wait_until has_waited 2
+    kill $updater
+    wait $script
+    [[ -x /usr/bin/later-program && -L $wants/other.service ]]
 }
 
 "$3"

@@ -158,3 +158,24 @@ fn the_package_script_rejects_bad_arguments() {
         run(&["--target", "aarch64-unknown-linux-gnu", "--binary", PROGRAM]).failed(1, &["X86-64, not for aarch64"]);
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn the_package_script_names_a_missing_busybox_before_it_builds() {
+    let script = r#"
+        mkdir -p layers tools
+        mount -t tmpfs none layers
+        for dir in /usr/bin /bin; do
+            if [ -L $dir ]; then continue; fi
+            mkdir -p "layers$dir/upper" "layers$dir/work"
+            mount -t overlay none -o "lowerdir=$dir,upperdir=layers$dir/upper,workdir=layers$dir/work" $dir
+        done
+        rm -f /usr/bin/busybox /bin/busybox
+        # A build would fail with another message.
+        ln -s /bin/false tools/cargo
+        PATH=$PWD/tools:$PATH exec "$0/package"
+    "#;
+    let sandbox = Sandbox::new();
+    let output = sandbox.command("unshare").args(["--mount", "sh", "-euc", script, SCRIPTS]).output().unwrap();
+    Ended::of(output).failed(1, &["are missing: apt-get install busybox"]);
+}
