@@ -23,7 +23,7 @@ struct Arguments {
     /// The daemon's binary.
     #[arg(long, default_value = "target/debug/nexus-fuse")]
     binary: PathBuf,
-    /// The directory that has COMMIT/nexus-fuse for each release, for the upgrade suite.
+    /// The directory that has COMMIT/nexus-fuse of the last release, for the upgrade suite.
     #[arg(long, default_value = "target/released")]
     releases: PathBuf,
     /// The directory with the pjdfstest and fsx binaries. Other tools are installed next to it.

@@ -272,9 +272,9 @@ struct SourceFile {
 }
 
 impl SourceFile {
-    /// Whether the file keeps released names working, or tests that they do.
+    /// Whether the file is a frozen copy from a release, or tests that released names still work.
     fn is_compat(&self) -> bool {
-        self.has_component(&["compat", "compat.rs", "released_api", "released_api.rs"])
+        self.has_component(&["compat", "compat.rs"])
     }
 
     fn is_test(&self) -> bool {

@@ -39,7 +39,7 @@ const ZONE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Lab {
     /// The daemon's binary.
     pub binary: PathBuf,
-    /// The directory that has `COMMIT/nexus-fuse` for each release that was built.
+    /// The directory that has `COMMIT/nexus-fuse` of the last release, if that was built.
     pub releases: PathBuf,
     /// The `nexus-suite` binary, which also runs the storm's clients.
     pub runner: PathBuf,

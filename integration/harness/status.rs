@@ -58,7 +58,7 @@ pub struct Zone {
     pub open: bool,
     /// The members.
     pub members: Vec<Member>,
-    /// The mode. The released build reports none.
+    /// The mode.
     pub mode: Option<String>,
     /// The zone's own store, if it has one.
     pub store: Option<ZoneStore>,

@@ -42,6 +42,9 @@ use nexus_harness::lab::Lab;
 pub use history::Amount;
 pub use storm::client as storm_client;
 
+/// The commit from which a rolling upgrade must work. `scripts/lib/common.sh` names it too, and builds it.
+const LAST_RELEASE: &str = "7b596db3";
+
 /// A suite of tests.
 #[derive(Clone, Copy, ValueEnum, PartialEq, Eq, Debug)]
 pub enum Suite {
@@ -128,7 +131,9 @@ impl Suite {
             Suite::Python => python::cases(),
             Suite::Kubernetes => kubernetes::cases(),
             Suite::Zones => zones::cases(),
-            Suite::Upgrade => zones::released::cases().into_iter().chain(remote::workspaces::with_releases()).collect(),
+            Suite::Upgrade => {
+                zones::released::cases().into_iter().chain([remote::workspaces::with_release()]).collect()
+            }
             Suite::Guest => guest::cases(),
             Suite::History => history::cases(lab),
             Suite::Lifecycle => lifecycle::cases(lab),

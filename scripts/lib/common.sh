@@ -35,8 +35,8 @@ NEXTEST_VERSION=0.9.143
 CARGO_DENY_VERSION=0.19.0
 # Builds for ARM64, from conda-forge, where rustup cannot add that target.
 ARM64_RUST_VERSION=1.100.1
-# The releases that this build must work with.
-RELEASED_COMMITS=(de83ad5 cdc5c94e 4ab2dbd9 b860cc86 20214b5f)
+# The release from which a rolling upgrade must work. integration/suites/lib.rs names it too.
+LAST_RELEASE=7b596db3
 # What every cargo command of the tests gets, so that they share one build.
 CARGO_FLAGS=(--workspace --locked ${NEXUS_TEST_BUILD:+--config .cargo/test-build.toml})
 # As MALLOC_CONF, lets the compiler's jemalloc use huge pages, which saves most of its page faults.
@@ -150,29 +150,23 @@ await_background() {
     done
 }
 
-# The nexus-fuse of each release, built once from git history into target/released/COMMIT. They are not optimised, and
-# share the dependencies that they have in common.
+# The nexus-fuse of the last release, built once from git history into target/released/COMMIT. It is not optimised.
 need_released() {
-    local commit dir build=$PWD/target/released/build
-    for commit in "${RELEASED_COMMITS[@]}"; do
-        dir=$PWD/target/released/$commit
-        [ ! -x "$dir/nexus-fuse" ] || continue
-        if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
-            echo "SKIPPED: this checkout does not contain commit $commit; its cases of the upgrade suite do not run"
-            continue
-        fi
-        echo "building $commit"
-        mkdir -p "$dir/source"
-        # With the commit's timestamps, cargo would take the previous release's crates for up to date.
-        git archive "$commit" | tar -x --touch -C "$dir/source"
-        # A release cannot follow the lints of later compilers.
-        env -C "$dir/source" CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=0 MALLOC_CONF="$HUGE_PAGES" \
-            RUSTFLAGS=--cap-lints=allow cargo build --locked --target-dir "$build" -p nexus-fuse >"$LOGS/released.log" 2>&1 ||
-            { tail -20 "$LOGS/released.log" >&2; die "cannot build $commit"; }
-        cp "$build/debug/nexus-fuse" "$dir/"
-        rm -rf "$dir/source"
-    done
-    rm -rf "$build"
+    local dir=$PWD/target/released/$LAST_RELEASE
+    [ ! -x "$dir/nexus-fuse" ] || return 0
+    if ! git cat-file -e "$LAST_RELEASE^{commit}" 2>/dev/null; then
+        echo "SKIPPED: this checkout does not contain commit $LAST_RELEASE; the upgrade suite does not run"
+        return 0
+    fi
+    echo "building $LAST_RELEASE"
+    mkdir -p "$dir/source"
+    git archive "$LAST_RELEASE" | tar -x -C "$dir/source"
+    # A release cannot follow the lints of later compilers.
+    env -C "$dir/source" CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=0 MALLOC_CONF="$HUGE_PAGES" \
+        RUSTFLAGS=--cap-lints=allow cargo build --locked --target-dir "$dir/build" -p nexus-fuse >"$LOGS/released.log" 2>&1 ||
+        { tail -20 "$LOGS/released.log" >&2; die "cannot build $LAST_RELEASE"; }
+    cp "$dir/build/debug/nexus-fuse" "$dir/"
+    rm -rf "$dir/source" "$dir/build"
 }
 
 # Azurite, into target/tools/azurite. It needs node and npm.

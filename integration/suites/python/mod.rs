@@ -6,6 +6,8 @@ use nexus_harness::lab::Lab;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
+use crate::LAST_RELEASE;
+
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/python/run");
 /// The plugins of the agent frameworks take seconds to import.
 const NO_PLUGINS: &str = "--disable-plugin-autoload";
@@ -14,12 +16,8 @@ const WORKSPACES: &str = "sandbox/test_workspaces.py";
 const NOT_LONG: &str = "not from_a_git_url and not ((TestCopy or TestGet or TestPut) and remote)";
 /// The tests of fsspec's own suite that copy trees. Without `--full`, they run only on an embedded volume.
 const REMOTE_COPIES: &str = "(TestCopy or TestGet or TestPut) and remote";
-/// Of the last two, one expects a long script to fail, and the other reads a private table.
-const STILL_PROMISED: &str =
-    "not glob_edge_cases and not learns_why_a_command_was_ended and not every_rule_is_a_flag_of_run";
-/// Leaves out the slowest tests of a release, the one that reads a private table, and its check of the recorded API.
-const NOT_REPEATED: &str =
-    "not (glob_edge_cases or thirty or after_its_lease or every_rule_is_a_flag_of_run or test_released_api)";
+/// Leaves out the slowest tests of the release, those that use private modules, and its check of the recorded API.
+const NOT_REPEATED: &str = "not (glob_edge_cases or thirty or after_its_lease or every_rule_is_a_flag_of_run or test_notes or test_released_api)";
 
 /// The cases of this suite. Together they run every test.
 pub fn cases() -> Vec<Case> {
@@ -47,15 +45,13 @@ pub fn cases() -> Vec<Case> {
         .long(),
         case("the newest supported libraries", 900, &["versions/newest.txt", "sandbox/test_adapter_deepagents.py"])
             .long(),
-        case("the tests of release 0.2.0", 900, &["released/4ab2dbd9", "files", "sandbox", "-k", STILL_PROMISED])
-            .requires(|_| needs_commit("4ab2dbd9"))
-            .long(),
-        case("the tests of release 0.3.0", 1800, &["released/b860cc86", "files", "sandbox", "-k", NOT_REPEATED])
-            .requires(|_| needs_commit("b860cc86"))
-            .long(),
-        case("the tests of release 0.4.0", 1800, &["released/20214b5f", "files", "sandbox", "-k", NOT_REPEATED])
-            .requires(|_| needs_commit("20214b5f"))
-            .long(),
+        Case::new("the tests of the last release", |lab| {
+            run(lab, &[&format!("released/{LAST_RELEASE}"), "files", "sandbox", "-k", NOT_REPEATED], 1800)
+        })
+        .requires(|lab| lab.needs_tool("python/installed"))
+        .requires(needs_module)
+        .requires(|_| needs_commit(LAST_RELEASE))
+        .long(),
         case("cargo and pip compile it from a git URL", 7200, &["packaging", "-k", "from_a_git_url", NO_PLUGINS])
             .slow()
             .long(),

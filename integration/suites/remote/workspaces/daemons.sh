@@ -53,32 +53,3 @@ test_supervise() {
     wait_until hub merge task --accept-incomplete
     is "$(xargs <"$HUB/app/kept")" "crash restart crash"
 }
-
-test_released() {
-    user bob editor app
-    fork task
-    old() { "$RELEASED" --server "$SERVER" --token-file "$@"; }
-    is "$(old bob cat /app/src/a)" one
-    # The token alone selects the branch, so that an old client can use it.
-    old task mount mnt
-    echo two >mnt/src/a
-    refused "older than 0.2.0" nexus-fuse restart mnt
-    nexus-fuse umount mnt
-    is "$(cat "$HUB/app/src/a")$(with task cat /src/a)" onetwo
-
-    "$RELEASED" serve --data old --listen 127.0.0.1:0 >old.log 2>&1 &
-    wait_until grep "listening on" old.log
-    SERVER=$(grep -o '127.0.0.1:[0-9]*' old.log | head -1)
-    "$RELEASED" --mount old token create user:ann >ann
-    "$RELEASED" --mount old grant ann editor /
-    with ann mount mnt -o cache
-    echo made >mnt/file
-    nexus-fuse restart mnt
-    is "$(cat mnt/file)" made
-    nexus-fuse umount mnt
-    # It would show the live files in place of the branch.
-    refused "" with ann ls / --branch any
-    refused "older than 0.2.0" with ann run --project /work -- true
-    kill $!
-    wait $!
-}

@@ -11,6 +11,9 @@ use nexus_harness::remote::Server;
 use nexus_harness::tool::Tool;
 use nexus_harness::transport::Transport;
 
+use crate::LAST_RELEASE;
+use crate::zones::released;
+
 const PRELUDE: [&str; 2] = [include_str!("../../../polling/polling.sh"), include_str!("prelude.sh")];
 const SCRIPTS: [&str; 7] = [
     include_str!("rights.sh"),
@@ -67,23 +70,9 @@ pub fn cases(_: &Lab) -> Vec<Case> {
     cases
 }
 
-/// The cases of the upgrade suite.
-pub fn with_releases() -> [Case; 4] {
-    let delegation = |commit: &'static str, version: &'static str| {
-        Case::new(format!("{commit}: a delegation works with its client and its server"), move |lab| {
-            run(lab, &format!("released_delegation {commit} {version}"))
-        })
-        .requires(move |lab| lab.needs_tool(&lab.releases.join(commit).join("nexus-fuse").to_string_lossy()))
-    };
-    [
-        Case::new("cdc5c94e: its clients open a branch by token, and its server refuses one", |lab| {
-            run(lab, "released")
-        })
-        .requires(|lab| lab.needs_tool(&lab.releases.join("cdc5c94e/nexus-fuse").to_string_lossy())),
-        delegation("4ab2dbd9", "0.2.0"),
-        delegation("b860cc86", "0.3.0"),
-        delegation("20214b5f", "0.4.0"),
-    ]
+/// The case of the upgrade suite.
+pub fn with_release() -> Case {
+    released::case("a delegation works with its client and its server", |lab| run(lab, "released_delegation"))
 }
 
 /// Runs a function of the scripts against a server that has a mount of its own.
@@ -104,8 +93,7 @@ pub(super) fn run_script(lab: &Lab, scripts: &[&str], test: &str) -> Check {
         .args(["--mount", "--propagation", "private", "bash", "-c", &script])
         .within(server.scratch.subdir("client")?)
         .env("PROGRAM", &lab.binary)
-        .env("RELEASED", lab.releases.join("cdc5c94e/nexus-fuse"))
-        .env("RELEASES", &lab.releases)
+        .env("RELEASED", lab.releases.join(LAST_RELEASE).join("nexus-fuse"))
         .env("SERVER", server.address())
         .env("SPARE_ADDRESS", ports::address()?)
         .env("HTTP_ADDRESS", ports::address()?)

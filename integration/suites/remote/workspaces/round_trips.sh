@@ -120,7 +120,6 @@ test_copy_between_stores() {
 }
 
 test_released_delegation() {
-    local released=$RELEASES/$1/nexus-fuse version=$2
     fill tree 20 text
     read_and_copy() {
         diff -r tree mnt/tree
@@ -130,22 +129,23 @@ test_released_delegation() {
     }
     cp -r tree "$HUB/app"
     fork task
-    "$released" --server "$SERVER" --token-file task mount mnt -o delegate
+    "$RELEASED" --server "$SERVER" --token-file task mount mnt -o delegate
+    wait_until sh -c 'ls mnt && nexus-fuse status mnt | grep -E "Delegation:? +held"'
     read_and_copy
 
-    "$released" --server "$SERVER" --token-file task mount mnt -o delegate,transport=device
+    "$RELEASED" --server "$SERVER" --token-file task mount mnt -o delegate,transport=device
     exec 3>mnt/open
-    prints "is version $version" nexus-fuse restart mnt
+    prints "is version $("$RELEASED" --version | cut -d ' ' -f 2)" nexus-fuse restart mnt
     nexus-fuse restart mnt --binary "$PROGRAM"
     echo upgraded >&3
     exec 3>&-
     nexus-fuse umount mnt
     is "$(hub cat /open --branch task)" upgraded
 
-    "$released" serve --data old --listen 127.0.0.1:0 >old.log 2>&1 &
+    "$RELEASED" serve --data old --listen 127.0.0.1:0 >old.log 2>&1 &
     wait_until grep "listening on" old.log
     SERVER=$(grep -o '127.0.0.1:[0-9]*' old.log | head -1)
-    old() { "$released" --mount old "$@"; }
+    old() { "$RELEASED" --mount old "$@"; }
     tar -c tree | old import /app
     old agent add worker --write /app
     old branch create /app task

@@ -1,5 +1,5 @@
-//! The releases together with the current build: zones whose members run both and are then upgraded one at a time, and the
-//! scripts in `integration/compat`.
+//! The last release together with the current build: zones whose members run both and are then upgraded one at a time,
+//! and the scripts in `integration/compat`.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -8,44 +8,29 @@ use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, Stop, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
-use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 use nexus_harness::{ports, tree};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
+use crate::LAST_RELEASE;
 use crate::zones::networks::nat;
 use crate::zones::{Cluster, FAILOVER, Node, TIMEOUT, expect, write_during};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/compat");
 const PRIVATE_DAEMON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/run/released_daemon.sh");
-/// The command version that `chattr` needs.
-const CHATTR_VERSION: u8 = 11;
 /// The command version that a zone reaches once all members run the current build.
 const CURRENT_VERSION: u8 = 19;
 
-/// A released commit.
-#[derive(Clone, Copy)]
-struct Release {
-    commit: &'static str,
-    command_version: u8,
+/// The program of the last release.
+pub fn binary(lab: &Lab) -> Check<PathBuf> {
+    let binary = lab.releases.join(LAST_RELEASE).join("nexus-fuse");
+    binary.canonicalize().map_err(|_| Stop::Skipped(format!("needs a build of commit {LAST_RELEASE}")))
 }
 
-const DE83AD5: Release = Release { commit: "de83ad5", command_version: 10 };
-const CDC5C94E: Release = Release { commit: "cdc5c94e", command_version: 14 };
-const V0_2_0: Release = Release { commit: "4ab2dbd9", command_version: 15 };
-const V0_3_0: Release = Release { commit: "b860cc86", command_version: 17 };
-const V0_4_0: Release = Release { commit: "20214b5f", command_version: 18 };
-
-impl Release {
-    fn binary(self, lab: &Lab) -> Check<PathBuf> {
-        let binary = lab.releases.join(self.commit).join("nexus-fuse");
-        binary.canonicalize().map_err(|_| Stop::Skipped(format!("needs a build of commit {}", self.commit)))
-    }
-
-    fn case(self, name: &str, run: impl Fn(&Lab) -> Check + Send + 'static) -> Case {
-        Case::new(format!("{}: {name}", self.commit), run).requires(move |lab| self.binary(lab).map(drop))
-    }
+/// A case that needs that program.
+pub fn case(name: &str, run: impl Fn(&Lab) -> Check + Send + 'static) -> Case {
+    Case::new(format!("{LAST_RELEASE}: {name}"), run).requires(|lab| binary(lab).map(drop))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,70 +42,31 @@ enum Build {
 /// The cases of the `upgrade` suite. Each member invites the next, so the zones cover invitations in both directions.
 pub fn cases() -> Vec<Case> {
     use Build::{Current, Released};
-    let mut cases = vec![DE83AD5.case("it refuses a volume with snapshots, and its backup", refuses_snapshots)];
-    for release in [DE83AD5, CDC5C94E, V0_2_0, V0_3_0, V0_4_0] {
-        for (name, builds) in [
-            ("a zone that it created is upgraded", [Released, Current, Released]),
-            ("a zone that it joined is upgraded", [Current, Released, Current]),
-        ] {
-            cases.push(release.case(name, move |lab| run(lab, release, builds)).alone());
-        }
-    }
-    for (name, script, first) in [
-        ("its daemon takes the current commands", "commands", Released),
-        ("its commands control the current daemon", "commands", Current),
-        ("its daemon hands over to the current one", "restart", Released),
-        ("its server serves the current client, and is upgraded", "remote", Released),
-        ("its client uses the current server", "remote", Current),
-    ] {
-        for release in [CDC5C94E, V0_2_0, V0_3_0, V0_4_0] {
-            cases.push(release.case(name, move |lab| mixed_builds(lab, release, script, first)));
-        }
-    }
-    for (name, script, first) in [
-        ("members merge, restore and undo in its zone", "history", Released),
-        ("it merges, restores and undoes in a current zone", "history", Current),
-        ("members work offline in its zone", "offline", Released),
-        ("it works offline in a current zone", "offline", Current),
-    ] {
-        for release in [CDC5C94E, V0_2_0, V0_3_0, V0_4_0] {
-            cases.push(release.case(name, move |lab| mixed_builds(lab, release, script, first)).heavy());
-        }
-    }
-    for release in [CDC5C94E, V0_2_0, V0_3_0, V0_4_0] {
-        let name = "the commands of either build report every key from the other's daemon";
-        cases.push(release.case(name, move |lab| reports_every_key(lab, release)));
-    }
-    for (name, script, first) in [
-        ("its daemon removes a member for the current command", "removal_by_older_daemon", Released),
-        ("its member is removed from nested zones", "nested_removal", Current),
-    ] {
-        cases.push(V0_2_0.case(name, move |lab| mixed_builds(lab, V0_2_0, script, first)).heavy());
-    }
-    for (name, script, first) in [
-        ("it removes a current member from nested zones", "nested_removal", Released),
-        ("its member is removed from nested zones", "nested_removal", Current),
-        ("the current build uses and restores the store of its zone", "zone_store", Released),
-        ("it uses and restores the store of a current zone", "zone_store", Current),
-    ] {
-        for release in [V0_3_0, V0_4_0] {
-            cases.push(release.case(name, move |lab| mixed_builds(lab, release, script, first)).heavy());
-        }
-    }
-    for release in [V0_2_0, V0_3_0, V0_4_0] {
-        cases.push(release.case("its private daemon serves the current commands, and is replaced", move |lab| {
-            script("isolated").args(["bash", PRIVATE_DAEMON]).arg(release.binary(lab)?).arg(&lab.binary).ok().map(drop)
-        }));
-    }
-    cases.push(V0_4_0.case("the current command warns of its daemon's scrub", |lab| {
-        mixed_builds(lab, V0_4_0, "scrub_by_older_daemon", Released)
-    }));
-    cases.push(
-        V0_3_0
-            .case("it shares a zone with a member behind NAT", |lab| nat::with_release(lab, &V0_3_0.binary(lab)?))
-            .heavy(),
-    );
-    cases
+    let zone = |name, builds| case(name, move |lab| upgrade_zone(lab, builds)).alone();
+    let scripted = |name, script: &'static str, first| case(name, move |lab| mixed_builds(lab, script, first));
+    vec![
+        zone("its zone is upgraded one member at a time", [Released; 3]),
+        zone("a mixed zone that it created is upgraded", [Released, Current, Released]),
+        zone("a mixed zone that it joined is upgraded", [Current, Released, Current]),
+        scripted("its daemon takes the current commands", "commands", Released),
+        scripted("its commands control the current daemon", "commands", Current),
+        scripted("its daemon hands over to the current one", "restart", Released),
+        scripted("its server serves the current client, and is upgraded", "remote", Released),
+        scripted("its client uses the current server", "remote", Current),
+        scripted("members merge, restore and undo in its zone", "history", Released).heavy(),
+        scripted("it merges, restores and undoes in a current zone", "history", Current).heavy(),
+        scripted("members work offline in its zone", "offline", Released).heavy(),
+        scripted("it works offline in a current zone", "offline", Current).heavy(),
+        scripted("it removes a current member from nested zones", "nested_removal", Released).heavy(),
+        scripted("its member is removed from nested zones", "nested_removal", Current).heavy(),
+        scripted("the current build uses and restores the store of its zone", "zone_store", Released).heavy(),
+        scripted("it uses and restores the store of a current zone", "zone_store", Current).heavy(),
+        case("it shares a zone with a member behind NAT", |lab| nat::with_release(lab, &binary(lab)?)).heavy(),
+        case("the commands of either build report every key from the other's daemon", reports_every_key),
+        case("its private daemon serves the current commands, and is replaced", |lab| {
+            script("isolated").args(["bash", PRIVATE_DAEMON]).arg(binary(lab)?).arg(&lab.binary).ok().map(drop)
+        }),
+    ]
 }
 
 fn script(name: &str) -> Tool {
@@ -128,17 +74,17 @@ fn script(name: &str) -> Tool {
 }
 
 /// Runs a case of the script, with the build `first` and then the other.
-fn mixed_builds(lab: &Lab, release: Release, case: &str, first: Build) -> Check {
-    let mut binaries = [release.binary(lab)?, lab.binary.clone()];
+fn mixed_builds(lab: &Lab, case: &str, first: Build) -> Check {
+    let mut binaries = [binary(lab)?, lab.binary.clone()];
     if first == Build::Current {
         binaries.reverse();
     }
     script("mixed-builds").arg(case).args(binaries).ok().map(drop)
 }
 
-fn reports_every_key(lab: &Lab, release: Release) -> Check {
-    let old = release.binary(lab)?;
-    let recorded = fs::read_to_string(format!("{SCRIPTS}/{}/service-output.txt", release.commit))?;
+fn reports_every_key(lab: &Lab) -> Check {
+    let old = binary(lab)?;
+    let recorded = fs::read_to_string(format!("{SCRIPTS}/{LAST_RELEASE}/service-output.txt"))?;
     for [client, daemon] in [[&old, &lab.binary], [&lab.binary, &old]] {
         let output = script("list-service-output").arg(client).arg(daemon).ok().during(client.display())?;
         let missing: Vec<_> = recorded.lines().filter(|key| !output.lines().any(|line| line == *key)).collect();
@@ -147,72 +93,37 @@ fn reports_every_key(lab: &Lab, release: Release) -> Check {
     Ok(())
 }
 
-fn refuses_snapshots(lab: &Lab) -> Check {
-    lab.needs_mount()?;
-    let old = DE83AD5.binary(lab)?;
-    let scratch = Scratch::new(&lab.scratch, "format")?;
-    let store = scratch.path().join("store");
-    fs::create_dir(&store)?;
-    let (store, data) = (format!("file://{}", store.display()), scratch.path().join("data"));
-    let mut mount = lab.mount_on(&data, &scratch)?.with_arguments(&["--store", &store]);
-    // A volume with a store that the current build creates has format 3 from the start.
-    mount.set_binary(&old);
-    mount.start()?;
-    mount.stop()?;
-    mount.set_binary(&lab.binary);
-    mount.start()?;
-    fs::write(mount.point().join("file"), "content")?;
-    mount.stop()?;
-    mount.set_binary(&old);
-    mount.fsck().during("before the first snapshot")?;
-    mount.set_binary(&lab.binary);
-    mount.start()?;
-    mount.program().args(["snapshot", "create"]).arg(mount.point()).ok()?;
-    mount.program().arg("flush").arg(mount.point()).ok()?;
-    mount.stop()?;
-    mount.set_binary(&old);
-    let restore = mount.program().args(["restore", &store, "--data"]).arg(scratch.path().join("restored"));
-    for ended in [mount.program().arg("fsck").arg(&data).run()?, restore.run()?] {
-        let is_refused = ended.code != 0 && ended.tail().contains("volume format \"2\"");
-        ensure!(is_refused, "the released build did not refuse the format: {}", ended.tail());
-    }
-    Ok(())
-}
-
-fn run(lab: &Lab, release: Release, builds: [Build; 3]) -> Check {
-    let mut zone = MixedZone::start(lab, release, builds)?;
+fn upgrade_zone(lab: &Lab, builds: [Build; 3]) -> Check {
+    let mut zone = MixedZone::start(lab, builds)?;
     let mut random = Random::new(lab.seed);
-    for (leader, build) in builds.into_iter().enumerate() {
-        let round = format!("led by node {leader} ({build:?})");
-        zone.exercise(leader, &round, &mut random).during(&round)?;
+    if builds.contains(&Build::Current) {
+        for (leader, build) in builds.into_iter().enumerate() {
+            let round = format!("led by node {leader} ({build:?})");
+            zone.exercise(leader, &round, &mut random).during(&round)?;
+        }
     }
     for index in (0..builds.len()).filter(|index| builds.get(*index) == Some(&Build::Released)) {
         let round = format!("upgrading node {index}");
-        zone.expect_chattr_is_rejected().and_then(|()| zone.upgrade(lab, index)).during(&round)?;
+        zone.upgrade(lab, index).during(&round)?;
         zone.exchange_files(&round, &mut random).during(&round)?;
     }
     let cluster = zone.cluster;
     for node in &cluster.nodes {
         wait_until("the command version is the newest", TIMEOUT, || Ok(node.status()?.commands >= CURRENT_VERSION))?;
-        for change in ["+a", "-a"] {
-            Tool::new("chattr").arg(change).arg(node.path("before")).ok()?;
-        }
     }
     cluster.agree(TIMEOUT)?;
     cluster.finish()
 }
 
-/// Three members, with the build and the address of each.
+/// Three members, with the address of each.
 struct MixedZone {
-    release: Release,
     cluster: Cluster,
-    builds: [Build; 3],
     addresses: Vec<String>,
 }
 
 impl MixedZone {
-    fn start(lab: &Lab, release: Release, builds: [Build; 3]) -> Check<MixedZone> {
-        let old = Lab { binary: release.binary(lab)?, ..lab.clone() };
+    fn start(lab: &Lab, builds: [Build; 3]) -> Check<MixedZone> {
+        let old = Lab { binary: binary(lab)?, ..lab.clone() };
         let (mut nodes, mut addresses) = (Vec::new(), Vec::new());
         for (name, build) in ["alice", "bob", "carol"].into_iter().zip(builds) {
             let address = ports::address()?;
@@ -223,12 +134,7 @@ impl MixedZone {
         let Some(first) = nodes.first() else { fail!("no nodes") };
         fs::create_dir(&first.zone)?;
         fs::write(first.path("before"), "from before")?;
-        Ok(MixedZone { release, cluster: Cluster::of(nodes, &[])?, builds, addresses })
-    }
-
-    /// The members that run the current build. Those of de83ad5 do not print a zone's status as JSON.
-    fn current(&self) -> impl Iterator<Item = &Node> {
-        self.cluster.nodes.iter().zip(self.builds).filter_map(|(node, build)| (build == Build::Current).then_some(node))
+        Ok(MixedZone { cluster: Cluster::of(nodes, &[])?, addresses })
     }
 
     /// Writes and locks on every member under the given leader, then kills that leader under load.
@@ -236,7 +142,6 @@ impl MixedZone {
         self.elect(leader)?;
         self.exchange_files(round, random)?;
         self.expect_locks_exclude()?;
-        self.expect_chattr_is_rejected()?;
         // Leadership follows the busiest writer, so it may have moved.
         self.elect(leader)?;
         self.restart_under_load(leader, round, |node| node.mount.kill())
@@ -244,9 +149,8 @@ impl MixedZone {
 
     /// Transfers the leadership to a member.
     fn elect(&self, index: usize) -> Check {
-        let (Some(observer), Some(address)) = (self.current().next(), self.addresses.get(index)) else {
-            fail!("no node {index}, or none with the current build")
-        };
+        let observer = self.cluster.at(0)?;
+        let Some(address) = self.addresses.get(index) else { fail!("no node {index}") };
         wait_until("the chosen member is the leader", TIMEOUT, || {
             let zone = observer.status()?;
             let Some(member) = zone.members.iter().find(|member| member.addresses.contains(address)) else {
@@ -300,17 +204,6 @@ impl MixedZone {
         Ok(())
     }
 
-    fn expect_chattr_is_rejected(&self) -> Check {
-        for node in self.current().filter(|_| self.release.command_version < CHATTR_VERSION) {
-            let output = Tool::new("chattr").arg("+a").arg(node.path("before")).run()?;
-            ensure!(
-                output.code != 0 && output.err.contains("not supported"),
-                "chattr with a released member: {output:?}"
-            );
-        }
-        Ok(())
-    }
-
     /// Restarts a member with the current build. Both builds must accept its data directory.
     fn upgrade(&mut self, lab: &Lab, index: usize) -> Check {
         self.restart_under_load(index, &format!("upgrade {index}"), |node| {
@@ -318,11 +211,7 @@ impl MixedZone {
             node.mount.fsck()?;
             node.mount.set_binary(&lab.binary);
             node.mount.fsck()
-        })?;
-        if let Some(build) = self.builds.get_mut(index) {
-            *build = Build::Current;
-        }
-        Ok(())
+        })
     }
 
     /// Takes a member down with `stop` while the others write, restarts it, and verifies every acknowledged file.

@@ -173,7 +173,7 @@ pub fn slow_witness(lab: &Lab) -> Check {
     witness.finish()
 }
 
-/// A release without tunnels stays a member. The laptop works, and names the member that cannot connect to it.
+/// A member with the release's program `binary` works with a current one behind NAT.
 pub fn with_release(lab: &Lab, binary: &Path) -> Check {
     let hosts = Hosts::new(3)?;
     hosts.move_behind_nat(2)?;
@@ -183,7 +183,5 @@ pub fn with_release(lab: &Lab, binary: &Path) -> Check {
     })?;
     let cluster = Cluster::of(vec![plain_node(lab, &hosts, 0)?, released, plain_node(lab, &hosts, 2)?], &[])?;
     exchange(&cluster, "mixed")?;
-    let reported = format!("{:?}", conditions(cluster.at(2)?)?);
-    ensure!(reported.contains("member_one_way") && reported.contains("0.4.0"), "{reported}");
     cluster.finish()
 }
