@@ -3,13 +3,14 @@
 use super::{DIRECTORY, run_script};
 use crate::sandbox::{Ended, PROGRAM, Sandbox};
 
-const RELEASES: [&str; 5] = ["de83ad5", "cdc5c94e", "4ab2dbd9", "b860cc86", "20214b5f"];
-const RELEASES_WITH_SERVICES: [&str; 4] = ["cdc5c94e", "4ab2dbd9", "b860cc86", "20214b5f"];
-const RELEASES_WITH_PRIVATE_VOLUMES: [&str; 3] = ["4ab2dbd9", "b860cc86", "20214b5f"];
-const RELEASES_WITH_STEPS: [&str; 2] = ["b860cc86", "20214b5f"];
-const RELEASES_WITH_ZONE_STORES: [&str; 2] = ["b860cc86", "20214b5f"];
+/// Every release, from the oldest. Each has all kinds of fixtures that an earlier one has.
+const RELEASES: &[&str] = &["de83ad5", "cdc5c94e", "4ab2dbd9", "b860cc86", "20214b5f", "7b596db3"];
+const RELEASES_WITH_SERVICES: &[&str] = RELEASES.split_at(1).1;
+const RELEASES_WITH_PRIVATE_VOLUMES: &[&str] = RELEASES.split_at(2).1;
+const RELEASES_WITH_STEPS: &[&str] = RELEASES.split_at(3).1;
+const RELEASES_WITH_ZONE_STORES: &[&str] = RELEASES.split_at(3).1;
 /// These have left a takeover, a rewound run and the offline changes of a killed member.
-const RELEASES_WITH_UNFINISHED_WORK: [&str; 1] = ["20214b5f"];
+const RELEASES_WITH_UNFINISHED_WORK: &[&str] = RELEASES.split_at(4).1;
 
 /// Shell functions for the scripts below.
 const FUNCTIONS: &str = r#"
@@ -63,67 +64,67 @@ fn use_service_fixture(name: &str) {
 #[test]
 #[ignore = "needs root"]
 fn the_runs_checkpoints_branch_and_preset_of_a_private_volume_work() {
-    use_fixture(&RELEASES_WITH_PRIVATE_VOLUMES, "tracked", "use", &[]);
+    use_fixture(RELEASES_WITH_PRIVATE_VOLUMES, "tracked", "use", &[]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_steps_of_a_timeline_are_shown_and_undone() {
-    use_fixture(&RELEASES_WITH_STEPS, "steps", "use_timeline", &[]);
+    use_fixture(RELEASES_WITH_STEPS, "steps", "use_timeline", &[]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn held_changes_stay_held_until_they_are_accepted_or_discarded() {
-    use_fixture(&RELEASES_WITH_STEPS, "steps", "use_held", &[]);
+    use_fixture(RELEASES_WITH_STEPS, "steps", "use_held", &[]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_members_of_a_zone_with_a_store_open_whole_and_keep_its_backups() {
-    use_fixture(&RELEASES_WITH_ZONE_STORES, "zone-store", "use_members", &[]);
+    use_fixture(RELEASES_WITH_ZONE_STORES, "zone-store", "use_members", &[]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_newest_and_an_earlier_backup_of_a_zone_restore_whole() {
-    use_fixture(&RELEASES_WITH_ZONE_STORES, "zone-store", "use_backups", &[]);
+    use_fixture(RELEASES_WITH_ZONE_STORES, "zone-store", "use_backups", &[]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_rewound_run_is_redone() {
-    use_fixture(&RELEASES_WITH_UNFINISHED_WORK, "steps", "use_rewound", &[]);
+    use_fixture(RELEASES_WITH_UNFINISHED_WORK, "steps", "use_rewound", &[]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn every_kept_backup_of_a_volume_restores_whole() {
-    use_fixture(&RELEASES_WITH_UNFINISHED_WORK, "backups", "restore_each", &["volume"]);
+    use_fixture(RELEASES_WITH_UNFINISHED_WORK, "backups", "restore_each", &["volume"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn every_kept_backup_of_a_zone_restores_whole() {
-    use_fixture(&RELEASES_WITH_UNFINISHED_WORK, "backups", "restore_each", &["zone"]);
+    use_fixture(RELEASES_WITH_UNFINISHED_WORK, "backups", "restore_each", &["zone"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_volume_takes_its_store_back_from_a_restore() {
-    use_fixture(&RELEASES_WITH_UNFINISHED_WORK, "backups", "take_back", &["volume"]);
+    use_fixture(RELEASES_WITH_UNFINISHED_WORK, "backups", "take_back", &["volume"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_zone_takes_its_store_back_from_a_restore() {
-    use_fixture(&RELEASES_WITH_UNFINISHED_WORK, "backups", "take_back", &["zone"]);
+    use_fixture(RELEASES_WITH_UNFINISHED_WORK, "backups", "take_back", &["zone"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_offline_changes_of_a_killed_member_merge_as_in_the_release() {
-    use_fixture(&RELEASES_WITH_UNFINISHED_WORK, "offline", "use", &[]);
+    use_fixture(RELEASES_WITH_UNFINISHED_WORK, "offline", "use", &[]);
 }
 
 #[test]
