@@ -1,4 +1,4 @@
-//! Every command line, mount option, setting, metric and RPC of the releases still exists.
+//! Every command line, mount option, setting, profile key, metric and RPC of the last release still exists.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -18,19 +18,10 @@ use nexus_mount::mounting::MountOptions;
 use nexus_mount::remote::RemoteOptions;
 use nexus_run::rules::Rules;
 
-/// A list of one release, or those of all.
+/// One of the last release's listings.
 macro_rules! recorded {
-    ($release:literal, $name:literal) => {
-        include_str!(concat!("../../integration/compat/", $release, "/", $name))
-    };
     ($name:literal) => {
-        concat!(
-            recorded!("de83ad5", $name),
-            recorded!("cdc5c94e", $name),
-            recorded!("4ab2dbd9", $name),
-            recorded!("b860cc86", $name),
-            recorded!("20214b5f", $name)
-        )
+        include_str!(concat!("../../integration/compat/7b596db3/", $name))
     };
 }
 
@@ -75,7 +66,7 @@ fn every_mount_option_is_accepted() {
     for option in recorded!("mount-options.txt").split_whitespace() {
         assert_eq!(MountOptions::parse(option).err(), None, "{option}");
     }
-    for options in recorded!("4ab2dbd9", "remote-options.txt").split_whitespace() {
+    for options in recorded!("remote-options.txt").split_whitespace() {
         assert_eq!(RemoteOptions::parse(options, false).err(), None, "{options}");
     }
 }
@@ -84,7 +75,7 @@ fn every_mount_option_is_accepted() {
 fn the_help_documents_every_mount_option_that_has_an_effect() {
     let documented = MOUNT_OPTIONS.iter().flat_map(|(names, _)| names.split(", "));
     let documented: Vec<_> = documented.filter_map(|option| option.split('=').next()).collect();
-    let opposites = ["atime", "norelatime", "nostrictatime", "diratime", "exec", "suid", "dev", "async"];
+    let opposites = ["atime", "norelatime", "nostrictatime", "diratime", "exec", "suid", "dev", "async", "symfollow"];
     let defaults = MountOptions::parse("").unwrap();
     for option in recorded!("mount-options.txt").split_whitespace() {
         let name = option.split('=').next().unwrap();
@@ -101,12 +92,7 @@ fn every_key_of_profiles_and_presets_means_the_same_as_its_flag() {
         rules: Rules,
     }
     let file = tempfile::NamedTempFile::new().unwrap();
-    let recorded = concat!(
-        recorded!("4ab2dbd9", "profile-keys.txt"),
-        recorded!("b860cc86", "profile-keys.txt"),
-        recorded!("20214b5f", "profile-keys.txt")
-    );
-    for line in recorded.lines() {
+    for line in recorded!("profile-keys.txt").lines() {
         let (flags, toml) = line.split_once(" | ").unwrap();
         let expected = Flags::try_parse_from(words("run").chain(words(flags))).unwrap().rules;
         assert_ne!(expected, Rules::default(), "{line}");
@@ -118,7 +104,7 @@ fn every_key_of_profiles_and_presets_means_the_same_as_its_flag() {
 #[test]
 fn every_variable_and_configuration_key_means_the_same_as_its_flag() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    for line in concat!(recorded!("de83ad5", "settings.txt"), recorded!("cdc5c94e", "settings.txt")).lines() {
+    for line in recorded!("settings.txt").lines() {
         let [variable, key, flag, value] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
         let Command::Mount(args) = parse(&format!("mount /mnt/v {flag} {value}")).unwrap().command else {
             panic!("{line}")
@@ -143,14 +129,6 @@ fn json_keys_that_appear_only_in_rare_states_are_kept() {
     assert_eq!(serde_json::to_value(mount).unwrap()["transport_note"], "off");
 }
 
-#[test]
-fn every_rpc_is_still_declared() {
-    let declared = [include_str!("../../proto/zone_api.proto"), include_str!("../../proto/zone_transport.proto")];
-    for rpc in recorded!("de83ad5", "rpcs.txt").lines() {
-        assert!(declared.iter().any(|file| file.contains(rpc)), "{rpc}");
-    }
-}
-
 /// The statements of .proto files, each after its package and the blocks around it.
 fn declarations(text: &str) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
@@ -173,12 +151,7 @@ fn every_rpc_and_field_keeps_its_name_type_and_number() {
         include_str!("../../proto/zone_api.proto"),
         include_str!("../../proto/zone_transport.proto")
     ));
-    let mut missing = declarations(concat!(
-        recorded!("cdc5c94e", "protocols.txt"),
-        recorded!("4ab2dbd9", "protocols.txt"),
-        recorded!("b860cc86", "protocols.txt"),
-        recorded!("20214b5f", "protocols.txt")
-    ));
+    let mut missing = declarations(recorded!("protocols.txt"));
     assert!(missing.len() > 350, "{missing:#?}");
     // A message without fields may get some.
     missing.retain(|declaration| !current.contains(declaration) && !declaration.ends_with("{}"));
@@ -191,7 +164,7 @@ fn every_metric_keeps_its_name_and_type() {
     let mut current: Vec<_> =
         METRICS.iter().map(|metric| format!("{} {}", metric.name, metric.kind().as_str())).collect();
     current.extend(ZONE_STORE_METRICS.iter().map(|metric| format!("{} gauge", metric.name)));
-    for metric in concat!(recorded!("cdc5c94e", "metrics.txt"), recorded!("b860cc86", "metrics.txt")).lines() {
+    for metric in recorded!("metrics.txt").lines() {
         assert!(current.iter().any(|known| known == metric), "{metric}");
     }
 }

@@ -1,7 +1,7 @@
-//! Compatibility with releases de83ad5, cdc5c94e, 4ab2dbd9, b860cc86 and 20214b5f: their data opens, and their output
-//! keeps every key.
+//! Compatibility with the releases: the data of each opens, and the last one's output and Rust programs are kept.
 //!
-//! The files in the directories of those names were recorded from them, and are never edited. See docs/reference/compatibility.md.
+//! The directories with the names of commits were recorded from them, and are never edited. See
+//! docs/reference/compatibility.md.
 
 mod fixtures;
 
@@ -24,7 +24,9 @@ fn run_script(name: &str, arguments: &[&str]) -> String {
     ended.out
 }
 
-fn assert_reports(output: &str, recorded: &str) {
+/// Checks that `output` has every line of one of the last release's listings.
+fn assert_reports(output: &str, listing: &str) {
+    let recorded = std::fs::read_to_string(format!("{DIRECTORY}/7b596db3/{listing}")).unwrap();
     let reported: BTreeSet<&str> = output.lines().collect();
     let missing: Vec<_> = recorded.lines().filter(|key| !reported.contains(key)).collect();
     assert!(missing.is_empty(), "no longer reported: {missing:#?}");
@@ -33,47 +35,31 @@ fn assert_reports(output: &str, recorded: &str) {
 #[test]
 #[ignore = "needs root"]
 fn every_json_key_and_metric_is_still_reported() {
-    let output = run_script("list-output", &[PROGRAM]);
-    assert_reports(&output, include_str!("de83ad5/output.txt"));
-    assert_reports(&output, include_str!("cdc5c94e/output.txt"));
-    assert_reports(&output, include_str!("4ab2dbd9/output.txt"));
-    assert_reports(&output, include_str!("b860cc86/output.txt"));
-    assert_reports(&output, include_str!("20214b5f/output.txt"));
+    assert_reports(&run_script("list-output", &[PROGRAM]), "output.txt");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn every_json_key_metric_and_mcp_tool_of_the_services_is_still_reported() {
-    let output = run_script("list-service-output", &[PROGRAM, PROGRAM]);
-    assert_reports(&output, include_str!("cdc5c94e/service-output.txt"));
-    assert_reports(&output, include_str!("4ab2dbd9/service-output.txt"));
-    assert_reports(&output, include_str!("b860cc86/service-output.txt"));
-    assert_reports(&output, include_str!("20214b5f/service-output.txt"));
+    assert_reports(&run_script("list-service-output", &[PROGRAM, PROGRAM]), "service-output.txt");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn every_json_key_of_runs_and_every_built_in_preset_is_still_reported() {
-    let output = run_script("tracked", &["list", PROGRAM]);
-    assert_reports(&output, include_str!("4ab2dbd9/run-output.txt"));
-    assert_reports(&output, include_str!("b860cc86/run-output.txt"));
-    assert_reports(&output, include_str!("20214b5f/run-output.txt"));
+    assert_reports(&run_script("tracked", &["list", PROGRAM]), "run-output.txt");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn every_json_key_of_steps_and_held_changes_is_still_reported() {
-    let output = run_script("steps", &["list", PROGRAM]);
-    assert_reports(&output, include_str!("b860cc86/steps-output.txt"));
-    assert_reports(&output, include_str!("20214b5f/steps-output.txt"));
+    assert_reports(&run_script("steps", &["list", PROGRAM]), "steps-output.txt");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn every_json_key_and_metric_of_a_zone_with_a_store_is_still_reported() {
-    let output = run_script("zone-store", &["list", PROGRAM]);
-    assert_reports(&output, include_str!("b860cc86/zone-store-output.txt"));
-    assert_reports(&output, include_str!("20214b5f/zone-store-output.txt"));
+    assert_reports(&run_script("zone-store", &["list", PROGRAM]), "zone-store-output.txt");
 }
 
 #[test]
