@@ -39,6 +39,8 @@ mod event_bus;
 #[cfg(feature = "builtin")]
 mod event_log;
 #[cfg(feature = "builtin")]
+mod front_end;
+#[cfg(feature = "builtin")]
 mod hooks;
 #[cfg(feature = "builtin")]
 mod host;
@@ -94,18 +96,16 @@ pub mod fuzz {
 
 #[cfg(feature = "builtin")]
 pub use {
-    agents::{undo_summary, user_git_paths},
+    agents::{RunPoint, undo_summary, user_git_paths},
     auth::{Credential, Login, is_branch_token},
     error::{Error, Result},
     event_log::closes::WriterProbe,
+    front_end::{DelegatedRights, WorkspaceCloser, WorkspaceSource, WorkspaceView, WriteRights},
     hooks::Restored,
     host::{Host, Merged, MountMap, OpenedBranch, PatchRequest, RunUndoRequest, RunUndone, Undone},
-    manager::{
-        DelegatedRights, RunPoint, RunStart, Services, StartedRun, WorkspaceCloser, WorkspaceSource, WorkspaceView,
-        WriteRights,
-    },
+    manager::Services,
     namespaces::{
-        Edit, EditKind, EntryName, SavedView, ShownName, View, ViewNames, ViewRights, ViewState,
+        Edit, EditKind, EntryName, RunStart, SavedView, ShownName, StartedRun, View, ViewNames, ViewRights, ViewState,
         escape as escape_pattern,
     },
     principal::Caller,

@@ -1,6 +1,7 @@
 //! [`AgentRegistry`] and its implementation, which also starts and undoes runs.
 
 pub mod branches;
+mod dispatch;
 mod lift;
 mod renewal;
 mod runs;
@@ -14,7 +15,6 @@ pub mod undo_summary;
 use std::sync::Arc;
 
 use nexus_kernel::FileId;
-use nexus_kernel::util::cold::ColdSort;
 
 use crate::api::AgentInfo;
 use crate::auth::{Auth, users};
@@ -48,12 +48,6 @@ const MAX_FAMILY: usize = 10_000;
 pub trait AgentRegistry: Send + Sync {
     /// Registers an agent. It never has more rights than its owner.
     fn add(&self, name: &str, owner: &Principal, limits: &Limits, ttl_sec: Option<u64>) -> Result<()>;
-    /// Returns all agents, by name.
-    fn list(&self) -> Result<Vec<AgentInfo>>;
-    /// Suspends or resumes an agent, and with it its sub-agents.
-    fn set_suspended(&self, name: &str, is_suspended: bool) -> Result<()>;
-    /// Removes an agent with its sub-agents and tokens. Its runs can still be undone.
-    fn remove(&self, name: &str) -> Result<()>;
     /// Returns the directory that a branch for these limits is made of, or `None` if they allow no change.
     fn branch_dir(&self, limits: &Limits) -> Result<Option<FileId>>;
     /// Keeps the snapshots of an open run from expiring.
@@ -90,29 +84,6 @@ impl AgentRegistry for Agents {
             agent.record.expires = ttl_sec.map(|ttl| sql.clock().now_sec().saturating_add_unsigned(ttl));
             agent.record.limits = Some(limits.clone());
             store::put(sql, &agent)
-        })
-    }
-
-    fn list(&self) -> Result<Vec<AgentInfo>> {
-        let mut agents = store::all(&mut self.db.read()?)?;
-        agents.cold_sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(agents.into_iter().map(|agent| describe(agent, self.db.clock())).collect())
-    }
-
-    fn set_suspended(&self, name: &str, is_suspended: bool) -> Result<()> {
-        self.revision.change(|sql| {
-            let mut agent = store::require(sql, name)?;
-            agent.record.fence += u64::from(is_suspended);
-            agent.record.is_suspended = is_suspended;
-            store::put(sql, &agent)
-        })
-    }
-
-    fn remove(&self, name: &str) -> Result<()> {
-        self.revision.change(|sql| {
-            let agent = store::require(sql, name)?;
-            store::remove_dependents(sql, &agent.principal())?;
-            store::remove(sql, &agent)
         })
     }
 

@@ -144,6 +144,26 @@ pub enum Request {
 }
 
 impl Request {
+    /// Describes it for the log, as its operation and its arguments. None of them is secret.
+    pub(crate) fn describe(&self) -> String {
+        match self {
+            Request::Hooks { ask } => return ask.describe().0,
+            Request::Jobs { ask } => return ask.describe().0,
+            Request::Triggers { ask } => return ask.describe().0,
+            Request::Context { ask } => return ask.describe().0,
+            Request::Search { ask } => return ask.describe().0,
+            Request::Skills { ask } => return ask.describe().0,
+            _ => {}
+        }
+        let serde_json::Value::Object(mut fields) = serde_json::to_value(self).unwrap_or_default() else {
+            return String::new();
+        };
+        let op = fields.remove("op").and_then(|op| op.as_str().map(str::to_owned));
+        let arguments =
+            fields.iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| format!("{name}={value}"));
+        op.into_iter().chain(arguments).collect::<Vec<_>>().join(" ")
+    }
+
     /// The lowest level that may send it. Most requests below admin also check rights on their files or agents.
     pub fn level(&self) -> Level {
         use Request::*;

@@ -1,6 +1,7 @@
 //! [`Auth`]: users, groups, and the credentials that identify a caller.
 
 pub mod derived_tokens;
+mod dispatch;
 pub mod expiry;
 mod groups;
 mod limiter;

@@ -18,7 +18,7 @@ const MAX_TOKEN_BYTES: usize = 16 << 10;
 /// How far the provider's clock may be off, in seconds.
 const LEEWAY_SEC: u64 = 30;
 
-fn providers(sql: &mut Sql<'_>) -> Result<Vec<OidcProvider>> {
+pub(super) fn providers(sql: &mut Sql<'_>) -> Result<Vec<OidcProvider>> {
     let mut found: Vec<OidcProvider> = sql.rows(&select("providers", &["record"]), Fields::json)?;
     found.cold_sort_by(|one, other| one.name.cmp(&other.name));
     Ok(found)
@@ -90,10 +90,6 @@ impl Auth {
         let user = users::with_identity(&mut self.db.read()?, &identity)?;
         let user = user.ok_or_else(|| Error::Denied(format!("no user is {subject:?} at {provider}")))?;
         self.provider_groups().follow(provider, &user, claims).map(|()| user.info.name)
-    }
-
-    pub fn providers(&self) -> Result<Vec<OidcProvider>> {
-        providers(&mut self.db.read()?)
     }
 
     pub fn add_provider(&self, provider: &OidcProvider) -> Result<()> {

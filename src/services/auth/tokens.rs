@@ -21,8 +21,8 @@ use crate::util::hex;
 
 pub(super) const PREFIX: &str = "nxs_";
 const COLUMNS: [&str; 7] = ["id", "principal", "label", "created", "expires", "generation", "hash"];
-const MAX_TTL_SEC: u64 = 10 * 366 * 24 * 3600;
-const MAX_DELEGATED_TTL: &str = "tokens_max_delegated_ttl_sec";
+pub(super) const MAX_TTL_SEC: u64 = 10 * 366 * 24 * 3600;
+pub(super) const MAX_DELEGATED_TTL: &str = "tokens_max_delegated_ttl_sec";
 const MAX_LABEL_BYTES: usize = 256;
 const MAX_TOKENS_PER_PRINCIPAL: usize = 1000;
 /// How long an expired or revoked token is kept, so that its holder gets a clear error.
@@ -195,17 +195,5 @@ impl Auth {
         let mut tokens = self.db.read()?.rows(&select("tokens", &COLUMNS), parse)?;
         tokens.cold_sort_by_key(|token| token.created);
         Ok(tokens)
-    }
-
-    pub fn revoke_token(&self, id: &str) -> Result<()> {
-        self.revision.change(|sql| revoke(sql, &[id.to_owned()]))
-    }
-
-    /// Returns [`max_delegated_ttl_sec`] or 0, after setting it if that is given.
-    pub fn limit_tokens(&self, max_ttl_sec: Option<u64>) -> Result<u64> {
-        if let Some(sec) = max_ttl_sec {
-            self.db.transact(|sql| sql.set_counter(MAX_DELEGATED_TTL, Ord::min(sec, MAX_TTL_SEC)))?;
-        }
-        Ok(max_delegated_ttl_sec(&mut self.db.read()?)?.unwrap_or(0))
     }
 }

@@ -80,10 +80,6 @@ fn keep_guards(sql: &mut Sql<'_>, user: &User) -> Result<()> {
 }
 
 impl Auth {
-    pub fn users(&self) -> Result<Vec<UserInfo>> {
-        Ok(all(&mut self.db.read()?)?.into_iter().map(|user| user.info).collect())
-    }
-
     pub fn add_user(&self, info: UserInfo) -> Result<()> {
         let id = self.db.clock().now_ns();
         let user = User { info: UserInfo { name: checked_name("user", &info.name)?.to_owned(), ..info }, id };

@@ -2,6 +2,7 @@
 //!
 //! A [`manifest`] is checked once. Each resolution takes a [`snapshot`], and runs the sources on it in parallel.
 
+mod dispatch;
 mod files;
 mod manifest;
 mod output;
@@ -27,8 +28,7 @@ use crate::search::SearchIndex;
 use crate::tasks::{Confinement, Task};
 use crate::util::Worker;
 
-pub use manifest::Manifest;
-use manifest::Source;
+use manifest::{Manifest, Source};
 use output::Output;
 use paths::Pattern;
 use snapshot::Snapshot;
@@ -100,7 +100,7 @@ impl Contexts {
     }
 
     /// Resolves a manifest against a named snapshot, or else against a new one.
-    pub fn resolve_at(
+    fn resolve_at(
         &self,
         manifest: &Manifest,
         rights: &Confinement,

@@ -6,6 +6,7 @@ mod chain;
 mod changes;
 pub mod closes;
 mod copy;
+mod dispatch;
 mod feed;
 mod health;
 pub mod members;
@@ -35,7 +36,6 @@ use crate::util::Worker;
 pub use chain::{end, hold, release};
 pub use changes::{ChangeHistory, LoggedRun, undo_detail};
 pub use feed::{Change, Feed, FeedPage};
-pub use read::Selection;
 
 /// The detail of a change that a view has made in a zone that was offline.
 pub const OFFLINE: &str = "offline";

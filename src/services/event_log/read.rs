@@ -9,7 +9,7 @@ use sea_query::ExprTrait;
 use super::chain::{self, PAGE, Stored};
 use super::{AuditLog, EventLog};
 use crate::agents::tenures::Tenure;
-use crate::api::{Event, EventPage, RawPath, Verification};
+use crate::api::{Event, EventPage, RawPath};
 use crate::db::column;
 use crate::encoding::is_denied_connection;
 use crate::error::{Result, invalid, refused};
@@ -100,11 +100,6 @@ impl AuditLog {
     pub fn end(&self) -> Result<u64> {
         self.copy()?;
         chain::end(&mut self.db.read()?)
-    }
-
-    pub fn verify(&self) -> Result<Verification> {
-        self.copy()?;
-        chain::verify(&self.db)
     }
 
     fn page(&self, selection: &Selection<'_>, after: Option<u64>, mounts: &MountMap) -> Result<EventPage> {

@@ -1,22 +1,31 @@
-//! What a front end needs to admit the clients of a server, to guard the owner's operations, and to run the commands of hooks
-//! and jobs.
+//! The methods of [`Services`] that a front end calls without a request: to admit the clients of a server, to guard the
+//! owner's operations, and to run the commands of hooks and jobs.
+
+mod runs;
+mod workspaces;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use nexus_kernel::fs::Attr;
 use nexus_kernel::vfs::Layer;
+use nexus_kernel::{FileId, Ino};
 
-use super::Services;
-use crate::api::HostUser;
+use crate::api::{Action, EventPage, HostUser, LogFilter};
 use crate::auth::{Auth, Credential, Login, refuse_branch_token};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::event_bus::Topic;
+use crate::event_log::AuditLog;
 use crate::hooks::{HookEngine, Restored};
 use crate::host::MountMap;
+use crate::manager::Services;
 use crate::namespaces::{Namespaces, View};
+use crate::parts::Call;
 use crate::principal::Caller;
 use crate::tasks::Runner;
+
+pub use workspaces::{DelegatedRights, WorkspaceCloser, WorkspaceSource, WorkspaceView, WriteRights};
 
 impl Services {
     /// Loads the services that admit clients and give them their views.
@@ -41,7 +50,7 @@ impl Services {
         match acts_as {
             None => log_in(None),
             // Resolving a name tells whether it exists, so the credential comes first.
-            Some(name) => log_in(None).and_then(|_| log_in(Some(self.principal(name)?))),
+            Some(name) => log_in(None).and_then(|_| log_in(Some(self.parts.principal(name)?))),
         }
         .and_then(|login| refuse_branch_token(login.branch()).map(|()| login))
     }
@@ -59,15 +68,70 @@ impl Services {
 
     /// Opens the caller's own view.
     pub fn open_own_view(&self, caller: &Caller) -> Result<View> {
-        self.load_for(caller, Namespaces::NAME)?;
-        self.namespaces.open(caller.identity()?, None, &self.registry)
+        self.call(caller).open_own_view()
     }
 
     /// Resolves a path from the volume's root. What is hidden from the caller is reported like what does not exist.
     pub fn resolve(&self, caller: &Caller, path: &Path) -> Result<Attr> {
-        self.load_for(caller, Namespaces::NAME)?;
-        let mounts = MountMap::identity();
-        self.viewpoint(caller)?.resolve(&mounts.to_volume(path)?, &mounts)
+        let call = self.call(caller);
+        call.load(Namespaces::NAME)?;
+        call.viewpoint()?.resolve(&call.mounts.to_volume(path)?, call.mounts)
+    }
+
+    /// Fails unless the caller is an admin, or has a right on a file and on everything below it.
+    pub fn require_subtree(&self, caller: &Caller, dir: FileId, action: Action) -> Result<()> {
+        self.call(caller).require_subtree(dir, action)
+    }
+
+    /// Returns a page as `Request::ReadLog` does, which any caller may send, but reads nothing beyond `last_event`.
+    pub fn read_log_until(
+        &self,
+        caller: &Caller,
+        filter: &LogFilter,
+        after: u64,
+        last_event: u64,
+        mounts: &MountMap,
+    ) -> Result<EventPage> {
+        let call = Call { mounts, ..self.call(caller) };
+        call.load(AuditLog::NAME)?;
+        self.log.read_for(call, filter, Some(after), last_event, Duration::ZERO)
+    }
+
+    /// Sets who knows the writers of a front end that does not report its opens.
+    pub fn set_writer_probe(&self, probe: Arc<dyn crate::WriterProbe>) {
+        self.log.closes.set_probe(probe);
+    }
+
+    /// Opens the view of a user or agent, or that of one `run` of an agent. It is for admins only.
+    pub fn open_view(&self, principal: &str, run: Option<u64>) -> Result<View> {
+        self.load(Namespaces::NAME)?;
+        self.parts.namespaces.open(self.parts.principal(principal)?, run, &self.registry)
+    }
+
+    /// Runs `share`, which turns the directory `dir` into a zone, and carries grants and scopes over to that zone.
+    pub fn carrying_over<T, E: From<String>>(&self, dir: FileId, share: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+        if !self.parts.host.has_records() {
+            return share();
+        }
+        let before = || -> Result<_> {
+            self.parts.db.read()?.counter("schema")?;
+            let (parent, name) = self.parts.host.fs().parent_and_name(dir)?;
+            Ok((self.parts.tree.key(dir)?, parent, name))
+        };
+        let (top, parent, name) = match before() {
+            Err(error @ Error::Store(_)) => {
+                return Err(format!("cannot carry the directory's grants over: {error}").into());
+            }
+            Err(_) => return share(),
+            Ok(found) => found,
+        };
+        let shared = share()?;
+        let carried = self.parts.tree.child(parent, &name).and_then(|root| {
+            let first_new = self.parts.tree.zone(dir.zone())?.usage()?.next_ino;
+            if root.node.ino() == Ino::ROOT { self.rebac.carry_over(top, first_new, root.node.zone()) } else { Ok(()) }
+        });
+        carried.map_err(|error| format!("the directory is a zone now, but its grants must be given again: {error}"))?;
+        Ok(shared)
     }
 
     /// The layer that applies guards to the volume's owner. Until the volume has used services, it only passes calls on.

@@ -5,18 +5,17 @@ use std::sync::Arc;
 
 use nexus_kernel::{FileId, Timestamp};
 
-use super::Services;
 use crate::agents::{Limits, Survey, store};
 use crate::api::hooks::Phase;
-use crate::api::{Action, Connection, Containment, RawPath, Response, Scope};
-use crate::auth::tokens::TokenSpec;
+use crate::api::{Action, Connection, Containment, RawPath, Scope};
 use crate::auth::users;
 use crate::error::{Error, Result, refused};
 use crate::hooks::Hooks;
 use crate::host::{Host, MountMap};
+use crate::manager::Services;
 use crate::namespaces::{Namespaces, View, ViewSession, Viewpoint};
 use crate::principal::{Caller, Principal};
-use crate::tasks::{Identity, Task, TempBranch, is_temporary_branch};
+use crate::tasks::{Task, TempBranch};
 use crate::tree::FileKey;
 
 /// What a client wants to see in place of the live files.
@@ -152,11 +151,11 @@ impl Services {
             let _ = self.parts.tasks.sweep();
             branch.clone_from(&temporary.insert(self.parts.tasks.branch(dir, Some(name), None)?).name);
         }
-        let path = self.tree.path(dir)?;
-        let ids = self.host.branch_ids()?;
+        let path = self.parts.tree.path(dir)?;
+        let ids = self.parts.host.branch_ids()?;
         let branch_id = ids.into_iter().find(|(name, _)| *name == branch).map_or(0, |(_, id)| id);
-        let forked = self.host.branch_point(&branch)?;
-        let identity = Identity::of(&mut self.db.read()?, &caller.identity()?)?;
+        let forked = self.parts.host.branch_point(&branch)?;
+        let identity = self.call(caller).identity()?;
         let mut task = Task {
             branch: Some(branch.clone()),
             workspace: Some(if let WorkspaceSource::Snapshot(name) = source {
@@ -174,14 +173,14 @@ impl Services {
             let limits = whole
                 .session()
                 .viewpoint()
-                .and_then(|viewpoint| narrowed(&viewpoint, &*self.host, &mounts, scope, &mut warnings));
+                .and_then(|viewpoint| narrowed(&viewpoint, &*self.parts.host, &mounts, scope, &mut warnings));
             whole.closer()();
             task.limits.push(limits?);
         }
         let view = self.parts.tasks.open(&task)?;
         let closer = WorkspaceCloser { session: view.session().clone(), _temporary: temporary };
         // The name may have passed to another branch meanwhile.
-        if !self.host.branch_ids()?.contains(&(branch.clone(), branch_id))
+        if !self.parts.host.branch_ids()?.contains(&(branch.clone(), branch_id))
             || matches!(source, WorkspaceSource::TokenBranch(id) if id != branch_id)
         {
             return Err(refused!(Conflict, "the branch has been replaced while it was opened"));
@@ -192,84 +191,37 @@ impl Services {
     /// Describes a branch or snapshot that the caller may open.
     pub fn find_workspace(&self, caller: &Caller, source: WorkspaceSource<'_>) -> Result<FoundWorkspace> {
         let (name, dir) = self.name_and_directory(caller, source)?;
-        let FileKey { zone, ino } = self.tree.key(dir)?;
+        let FileKey { zone, ino } = self.parts.tree.key(dir)?;
         let user = self.lineage(caller)?.pop().filter(|top| top.starts_with("user:")).unwrap_or_default();
         let project_id = format!("{:x}-{ino} {user}", u128::from_be_bytes(zone));
-        Ok(FoundWorkspace { name, directory: self.tree.path(dir)?, project_id })
+        Ok(FoundWorkspace { name, directory: self.parts.tree.path(dir)?, project_id })
     }
 
     fn name_and_directory(&self, caller: &Caller, source: WorkspaceSource<'_>) -> Result<(String, FileId)> {
-        self.load_for(caller, Namespaces::NAME)?;
+        self.call(caller).load(Namespaces::NAME)?;
         match source {
-            WorkspaceSource::Branch(name) => Ok((name.to_owned(), self.readable_branch(caller, name)?)),
+            WorkspaceSource::Branch(name) => Ok((name.to_owned(), self.call(caller).readable_branch(name)?)),
             WorkspaceSource::Snapshot(name) => Ok((name.to_owned(), self.readable_snapshot(caller, name)?)),
             WorkspaceSource::TokenBranch(id) => {
-                let found = self.host.branch_ids()?.into_iter().find(|(_, other)| *other == id);
+                let found = self.parts.host.branch_ids()?.into_iter().find(|(_, other)| *other == id);
                 let gone = || Error::Denied("the token's branch has been removed, or is on another server".into());
                 let (name, _) = found.ok_or_else(gone)?;
-                let dir = self.branch_directory(&name)?;
+                let dir = self.parts.branch_directory(&name)?;
                 Ok((name, dir))
             }
         }
     }
 
-    fn branch_directory(&self, name: &str) -> Result<FileId> {
-        let dir = self.host.branch_directory(name)?;
-        if self.host.fs().router().is_view(dir.zone()) {
-            return Err(refused!(Unsupported, "branch {name:?} is of another branch, which a client cannot open"));
-        }
-        Ok(dir)
-    }
-
-    /// Returns the directory of a branch. One that is hidden from the caller gets the same error as a missing one.
-    fn readable_branch(&self, caller: &Caller, name: &str) -> Result<FileId> {
-        let missing = || refused!(NotFound, "there is no branch {name:?} of a directory that you may read all of");
-        match self.branch_directory(name) {
-            _ if is_temporary_branch(name) => Err(missing()),
-            Ok(dir) if self.may_read_all(caller, dir)? => Ok(dir),
-            Err(error) if caller.is_admin() => Err(error),
-            Ok(_) | Err(Error::Refused(_)) => Err(missing()),
-            Err(error) => Err(error),
-        }
-    }
-
     fn readable_snapshot(&self, caller: &Caller, name: &str) -> Result<FileId> {
         let mut readable = Vec::new();
-        for dir in self.host.snapshot_dirs(name)? {
-            readable.extend(self.may_read_all(caller, dir)?.then_some(dir));
+        for dir in self.parts.host.snapshot_dirs(name)? {
+            readable.extend(self.call(caller).may_read_all(dir)?.then_some(dir));
         }
         match readable[..] {
             [dir] => Ok(dir),
             [] => Err(refused!(NotFound, "there is no snapshot {name:?} of a directory that you may read all of")),
             _ => Err(refused!(InvalidInput, "several zones have a snapshot {name:?}").hint("open a branch of one")),
         }
-    }
-
-    /// A branch or snapshot can have a file that has since moved to a hidden path, so a part is not enough.
-    fn may_read_all(&self, caller: &Caller, dir: FileId) -> Result<bool> {
-        match self.require_subtree(caller, dir, Action::Read) {
-            Err(Error::Denied(_)) => Ok(false),
-            checked => checked.map(|()| true),
-        }
-    }
-
-    /// Answers [`Request::CreateBranchToken`](crate::api::Request::CreateBranchToken).
-    pub(super) fn create_branch_token(&self, caller: &Caller, branch: &str, spec: TokenSpec<'_>) -> Result<Response> {
-        let TokenSpec { principal, label, .. } = spec;
-        let dir = self.readable_branch(caller, branch)?;
-        let path = self.tree.path(dir)?;
-        if self.namespaces.viewpoint(principal)?.resolve(&path, &MountMap::identity()).is_err() {
-            return Err(refused!(
-                PermissionDenied,
-                "{principal} may see nothing of the directory of branch {branch:?}"
-            )
-            .hint("a branch's token adds no rights: give it some there first with `nexus-fuse grant`, or name a new agent"));
-        }
-        let found = self.host.branch_ids()?.into_iter().find(|(name, _)| name == branch);
-        let (_, id) = found.ok_or_else(|| refused!(NotFound, "branch {branch:?} has been removed"))?;
-        let label = if label.is_empty() { format!("branch {branch}") } else { format!("branch {branch}: {label}") };
-        let (secret, token) = self.auth.create_token(TokenSpec { label: &label, branch: Some(id), ..spec })?;
-        Ok(Response::NewToken { secret, token })
     }
 
     /// The rights of a view, for a delegation.
@@ -280,8 +232,8 @@ impl Services {
 
     /// What the caller may change, as it is now.
     pub fn write_rights(&self, caller: &Caller) -> Result<WriteRights> {
-        self.load_for(caller, Namespaces::NAME)?;
-        self.viewpoint(caller).map(WriteRights)
+        self.call(caller).load(Namespaces::NAME)?;
+        self.call(caller).viewpoint().map(WriteRights)
     }
 
     /// The caller followed by the agents and the user above it, such as `["agent:test", "agent:lead", "user:bob"]`. The
@@ -292,7 +244,7 @@ impl Services {
     pub fn lineage(&self, caller: &Caller) -> Result<Vec<String>> {
         let mut lineage = vec![caller.identity()?];
         if let Some(Principal::Agent(name)) = lineage.first() {
-            let chain = store::chain(&mut self.db.read()?, name)?;
+            let chain = store::chain(&mut self.parts.db.read()?, name)?;
             lineage.extend(chain.into_iter().map(|agent| agent.owner));
         }
         Ok(lineage.iter().filter(|one| **one != Principal::Owner).map(Principal::to_string).collect())
@@ -302,29 +254,29 @@ impl Services {
     /// those that are older belong to an earlier user of that name.
     pub fn user_since_ns(&self, caller: &Caller) -> Result<i64> {
         match self.lineage(caller)?.last().map(|top| Principal::parse(top)).transpose()? {
-            Some(Principal::User(name)) => Ok(users::require(&mut self.db.read()?, &name)?.id),
+            Some(Principal::User(name)) => Ok(users::require(&mut self.parts.db.read()?, &name)?.id),
             _ => Ok(i64::MIN),
         }
     }
 
     /// Whether anybody has an agent of this name.
     pub fn has_agent(&self, name: &str) -> Result<bool> {
-        Ok(store::named(&mut self.db.read()?, name)?.is_some())
+        Ok(store::named(&mut self.parts.db.read()?, name)?.is_some())
     }
 
     /// Whether the caller is an admin, or `principal` is the caller or one of its agents.
     pub fn acts_for(&self, caller: &Caller, principal: &str) -> Result<bool> {
-        Ok(self.family(caller)?.is_none_or(|family| family.iter().any(|member| member == principal)))
+        self.call(caller).acts_for(principal)
     }
 
     /// Records the connections of a command that the caller confines on its own machine, and returns the network rules
     /// and limits that it has to apply.
     pub fn report_own_command(&self, caller: &Caller, connections: &[Connection]) -> Result<Vec<Containment>> {
-        self.load_for(caller, Namespaces::NAME)?;
+        self.call(caller).load(Namespaces::NAME)?;
         let principal = caller.identity()?;
         let name = principal.to_string();
         connections.iter().for_each(|one| self.parts.log.note_action(&name, one.op(), one.to_string()));
-        Ok(self.namespaces.viewpoint(&principal)?.containment())
+        Ok(self.parts.namespaces.viewpoint(&principal)?.containment())
     }
 }
 

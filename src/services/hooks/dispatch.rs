@@ -1,19 +1,20 @@
-//! Answers the requests about hooks, and applies guards to the volume's owner and to restores.
+//! Answers the requests about hooks.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Services;
-use crate::api::hooks::{HandlerSpec, HookEvent, HookRequest, HookResponse, HookSpec, MergedPath, Phase, TestEvent};
-use crate::api::{Action, Bundle, RawPath, RightsSpec};
+use super::{Entry, Handler, Hook, Hooks, NAME, Rule, Webhook, describe, observers, store};
+use crate::api::hooks::{
+    HandlerSpec, HookEvent, HookRequest, HookResponse, HookSpec, MergedPath, Phase, TestEvent, TestResult,
+};
+use crate::api::{Action, Bundle, RawPath, Request, Response, RightsSpec};
 use crate::auth::users;
-use crate::error::{Error, Result, invalid};
-use crate::hooks::{Entry, Handler, Hook, HookEngine, Rule, Webhook, describe};
-use crate::host::MountMap;
+use crate::error::{Error, Result, invalid, refused};
+use crate::parts::{Call, Dispatch, Route};
 use crate::pattern::PathPattern;
-use crate::principal::{Caller, Principal, checked_name};
-use crate::tasks::{Confinement, Identity, Program};
+use crate::principal::{Principal, checked_name};
+use crate::tasks::{Confinement, Identity, Program, confinement};
 
 const MAX_PRINCIPALS: usize = 64;
 
@@ -26,33 +27,45 @@ fn timeouts(phase: Phase) -> (u64, u64) {
     }
 }
 
-pub(super) fn answer(
-    services: &Services,
-    caller: &Caller,
-    request: &HookRequest,
-    mounts: &MountMap,
-) -> Result<HookResponse> {
-    let identity = Identity::of(&mut services.db.read()?, &caller.identity()?)?;
-    let owner = (!caller.is_admin()).then_some(&identity);
+impl Dispatch for Hooks {
+    fn route<'a>(&'a self, call: Call<'a>, request: &'a Request) -> Option<Route<'a>> {
+        let Request::Hooks { ask } = request else { return None };
+        let answer = move || answer(self, call, ask).map(Box::new).map(Response::Hooks);
+        Some(Route::new(ask.describe().1, answer).needs(NAME))
+    }
+}
+
+fn answer(hooks: &Hooks, call: Call<'_>, request: &HookRequest) -> Result<HookResponse> {
+    let identity = call.identity()?;
+    let owner = (!call.caller.is_admin()).then_some(&identity);
     match request {
-        HookRequest::Add { spec } => add_hook(services, caller, spec, identity, mounts),
-        HookRequest::List => services.hooks.list(owner, mounts).map(HookResponse::Hooks),
-        HookRequest::Remove { name } => services.hooks.remove(name, owner).map(|()| HookResponse::Done),
-        HookRequest::Adopt { name } => services.hooks.adopt(name, &identity).map(|()| HookResponse::Done),
+        HookRequest::Add { spec } => add_hook(hooks, call, spec, identity),
+        HookRequest::List => {
+            let all = store::all(&mut hooks.parts.db.read()?)?;
+            let own = all.iter().filter(|hook| hook.belongs_to(owner));
+            own.map(|hook| hooks.describe(hook, call.mounts)).collect::<Result<_>>().map(HookResponse::Hooks)
+        }
+        HookRequest::Remove { name } => hooks.parts.revision.change(|sql| {
+            let hook = store::require(sql, name, owner)?;
+            store::remove(sql, &hook)?;
+            observers::removed(sql, &hook).map(|()| HookResponse::Done)
+        }),
+        HookRequest::Adopt { name } => hooks.adopt(name, &identity).map(|()| HookResponse::Done),
         HookRequest::Test { name, event } => {
-            let make_up = |entry: &Entry| test_event(services, caller, entry, event, mounts);
-            services.hooks.test(name, owner, &make_up).map(HookResponse::Tested)
+            let (hook, table) = (store::require(&mut hooks.parts.db.read()?, name, owner)?, hooks.table()?);
+            let Some(entry) = table.of(hook.phase).iter().find(|entry| entry.hook.id == hook.id) else {
+                return Err(refused!(InvalidState, "this node does not show the zone of hook {name:?}"));
+            };
+            let event = test_event(call, entry, event)?;
+            let reason = hooks.invoke(&entry.hook, &event, None, &|| true).err().map(|veto| veto.0);
+            let matches = entry.concerns(&event);
+            Ok(HookResponse::Tested(TestResult { phase: hook.phase, allowed: reason.is_none(), reason, matches }))
         }
     }
 }
 
-fn add_hook(
-    services: &Services,
-    caller: &Caller,
-    spec: &HookSpec,
-    added_by: Identity,
-    mounts: &MountMap,
-) -> Result<HookResponse> {
+/// The hook is in effect on this node when this returns.
+fn add_hook(hooks: &Hooks, call: Call<'_>, spec: &HookSpec, added_by: Identity) -> Result<HookResponse> {
     let (name, phase) = (checked_name("hook", &spec.name)?.to_owned(), spec.phase);
     let (default, longest) = timeouts(phase);
     let timeout_sec = spec.timeout_sec.unwrap_or(default);
@@ -62,12 +75,12 @@ fn add_hook(
     if spec.principals.len() > MAX_PRINCIPALS {
         return Err(invalid!("a hook names at most {MAX_PRINCIPALS} principals"));
     }
-    let pattern = PathPattern::new(&spec.pattern, &services.tree, mounts)?;
-    let base = pattern.matcher(&services.tree)?.ok_or(nexus_kernel::Error::Stale)?.base;
-    if !caller.is_admin() && !services.hooks.may_share(&caller.identity()?, &base)? {
+    let pattern = PathPattern::new(&spec.pattern, &call.parts.tree, call.mounts)?;
+    let base = pattern.matcher(&call.parts.tree)?.ok_or(nexus_kernel::Error::Stale)?.base;
+    if !call.caller.is_admin() && !hooks.may_share(&call.caller.identity()?, &base)? {
         return Err(Error::Denied("a hook needs the right to share its path and everything below it".into()));
     }
-    let principals = spec.principals.iter().map(|text| filtered(services, text)).collect::<Result<_>>()?;
+    let principals = spec.principals.iter().map(|text| filtered(call, text)).collect::<Result<_>>()?;
     let (mut script, mut secret) = (Bundle::default(), None);
     let handler = match &spec.handler {
         HandlerSpec::Rule { .. } if !phase.is_guard() => {
@@ -79,7 +92,7 @@ fn add_hook(
         HandlerSpec::Command { command, rights } => {
             let program;
             (program, script) = Program::new(command)?;
-            Handler::Command { program, rights: hook_rights(services, caller, rights, phase, &base, mounts)? }
+            Handler::Command { program, rights: hook_rights(call, rights, phase, &base)? }
         }
         HandlerSpec::Webhook { url, secret: given } => {
             let webhook;
@@ -87,10 +100,10 @@ fn add_hook(
             Handler::Webhook(webhook)
         }
     };
-    let (point, dir) = mounts.mount_of(&base).cloned().unwrap_or_else(|| ("/".into(), "/".into()));
+    let (point, dir) = call.mounts.mount_of(&base).cloned().unwrap_or_else(|| ("/".into(), "/".into()));
     let hook = Hook {
         name,
-        id: services.parts.clock().now_ns(),
+        id: call.parts.clock().now_ns(),
         phase,
         pattern,
         principals,
@@ -99,31 +112,29 @@ fn add_hook(
         handler,
         added_by,
         is_left_by_admin: false,
-        shown_base: mounts.show(&base),
+        shown_base: call.mounts.show(&base),
         mount: (RawPath(point), RawPath(dir)),
         local: Arc::default(),
     };
-    Ok(HookResponse::Added { hook: Box::new(services.hooks.add(&hook, &script, mounts)?), secret, mounts: Vec::new() })
+    // An observer must not get the events that are still in the spool.
+    if !phase.is_guard() {
+        hooks.parts.log.copy()?;
+    }
+    hooks.parts.revision.change(|sql| store::add(sql, &hook, &script).and_then(|()| observers::added(sql, &hook)))?;
+    Ok(HookResponse::Added { hook: Box::new(hooks.describe(&hook, call.mounts)?), secret, mounts: Vec::new() })
 }
 
 /// Parses a principal of a filter. An agent need not exist yet, since its first run registers it.
-fn filtered(services: &Services, text: &str) -> Result<String> {
-    let principal = services.principal(text)?;
+fn filtered(call: Call<'_>, text: &str) -> Result<String> {
+    let principal = call.parts.principal(text)?;
     if let Principal::User(name) = &principal {
-        users::require(&mut services.db.read()?, name)?;
+        users::require(&mut call.parts.db.read()?, name)?;
     }
     Ok(principal.to_string())
 }
 
 /// A command starts in the innermost directory that exists around the hook's matches, and may read that.
-fn hook_rights(
-    services: &Services,
-    caller: &Caller,
-    given: &RightsSpec,
-    phase: Phase,
-    base: &Path,
-    mounts: &MountMap,
-) -> Result<Confinement> {
+fn hook_rights(call: Call<'_>, given: &RightsSpec, phase: Phase, base: &Path) -> Result<Confinement> {
     if Phase::FILE_GUARDS.contains(&phase) && !given.scope.write.is_empty() {
         return Err(invalid!("the command of a {phase} hook cannot write").hint("give --read instead of --write"));
     }
@@ -132,27 +143,22 @@ fn hook_rights(
         return Err(invalid!("a {phase} command has the rights of the branch's agent")
             .hint("leave out --agent, --read and --write"));
     }
-    let is_dir = |path: &&Path| services.tree.resolve(path).is_ok_and(|attr| attr.inode.is_dir());
+    let is_dir = |path: &&Path| call.parts.tree.resolve(path).is_ok_and(|attr| attr.inode.is_dir());
     let dir = base.ancestors().find(is_dir).unwrap_or(Path::new("/"));
-    let mut spec = RightsSpec { dir: Some(mounts.show(dir)), ..given.clone() };
-    let paths = given.scope.read.iter().chain(&given.scope.write).map(|path| mounts.to_volume(&path.0));
+    let mut spec = RightsSpec { dir: Some(call.mounts.show(dir)), ..given.clone() };
+    let paths = given.scope.read.iter().chain(&given.scope.write).map(|path| call.mounts.to_volume(&path.0));
     let paths = paths.collect::<Result<Vec<PathBuf>>>()?;
     if !paths.is_empty() && !paths.iter().any(|path| dir.starts_with(path)) {
-        spec.scope.read.push(mounts.show(dir));
+        spec.scope.read.push(call.mounts.show(dir));
     }
-    super::tasks::confinement(services, caller, &spec, Some((Action::Read, dir)), mounts)
+    confinement(call, &spec, Some((Action::Read, dir)))
 }
 
-fn test_event(
-    services: &Services,
-    caller: &Caller,
-    entry: &Entry,
-    given: &TestEvent,
-    mounts: &MountMap,
-) -> Result<HookEvent> {
-    let rooted = |path: &Option<RawPath>| path.as_ref().map(|path| mounts.to_volume(&path.0)).transpose();
+fn test_event(call: Call<'_>, entry: &Entry, given: &TestEvent) -> Result<HookEvent> {
+    let rooted = |path: &Option<RawPath>| path.as_ref().map(|path| call.mounts.to_volume(&path.0)).transpose();
     let (phase, path) = (entry.hook.phase, rooted(&given.path)?.unwrap_or_else(|| entry.matcher.base.clone()));
-    let principal = given.principal.as_deref().map_or_else(|| caller.identity(), |text| services.principal(text))?;
+    let principal =
+        given.principal.as_deref().map_or_else(|| call.caller.identity(), |text| call.parts.principal(text))?;
     let usual = match phase {
         Phase::PreOpen | Phase::PostOpen => "open",
         Phase::PreCreate | Phase::PostCreate => "create",
@@ -171,8 +177,8 @@ fn test_event(
         test: true,
         ..HookEvent::new(phase, given.op.as_deref().unwrap_or(usual), &principal.to_string(), &path)
     };
-    let viewpoint = services.viewpoint(caller)?;
-    let file = viewpoint.resolve(&path, mounts).ok();
+    let viewpoint = call.viewpoint()?;
+    let file = viewpoint.resolve(&path, call.mounts).ok();
     Ok(match file.filter(|file| viewpoint.rights(file.node).is_ok_and(|rights| rights.read)) {
         Some(file) => describe(event, &file.inode),
         None => event,

@@ -1,6 +1,7 @@
 //! [`Hooks`]: guards before operations, and observers after them.
 
 mod adder;
+mod dispatch;
 mod guard;
 mod hook;
 mod invoke;
@@ -17,41 +18,28 @@ use std::sync::{Arc, Weak};
 use nexus_kernel::vfs::Layer;
 use parking_lot::{Mutex, RwLock};
 
-use crate::api::Bundle;
+use crate::api::hooks::HookInfo;
 pub use crate::api::hooks::{HookEvent, Phase};
-use crate::api::hooks::{HookInfo, TestResult};
-use crate::error::{Result, refused};
+use crate::error::Result;
 use crate::host::MountMap;
 use crate::namespaces::{Namespaces, ViewExtension};
 use crate::parts::Parts;
 use crate::registry::{Context, Metric, Service};
-use crate::tasks::Identity;
 use crate::tasks::reach::ZONE_NOT_SHOWN;
 use crate::util::Worker;
 
 pub use adder::{Lapse, Standing};
 pub use guard::{Restored, describe};
 pub use hook::{Handler, Hook};
-pub use rule::Rule;
+use rule::Rule;
 pub use store::create_tables;
 pub use table::{Entry, Table};
-pub use webhook::Webhook;
+use webhook::Webhook;
 
 pub const NAME: &str = "hooks";
 
-/// The protocol of hooks. `owner` limits a call to the hooks that it has added.
+/// What a front end can ask of hooks.
 pub trait HookEngine {
-    /// Stores a hook with its script. It is in effect on this node when this returns.
-    fn add(&self, hook: &Hook, script: &Bundle, mounts: &MountMap) -> Result<HookInfo>;
-    fn list(&self, owner: Option<&Identity>, mounts: &MountMap) -> Result<Vec<HookInfo>>;
-    fn remove(&self, name: &str, owner: Option<&Identity>) -> Result<()>;
-    /// Runs a hook on the event that `make_up` returns for it.
-    fn test(
-        &self,
-        name: &str,
-        owner: Option<&Identity>,
-        make_up: &dyn Fn(&Entry) -> Result<HookEvent>,
-    ) -> Result<TestResult>;
     /// The layer that applies guards to the volume's owner, who has no view.
     fn owner_layer(&self) -> Arc<dyn Layer + Send + Sync>;
     /// Asks the guards about a restore. `plan` is called only if there are any.
@@ -121,41 +109,6 @@ impl Hooks {
 }
 
 impl HookEngine for Hooks {
-    fn add(&self, hook: &Hook, script: &Bundle, mounts: &MountMap) -> Result<HookInfo> {
-        // An observer must not get the events that are still in the spool.
-        if !hook.phase.is_guard() {
-            self.parts.log.copy()?;
-        }
-        self.parts.revision.change(|sql| store::add(sql, hook, script).and_then(|()| observers::added(sql, hook)))?;
-        self.describe(hook, mounts)
-    }
-
-    fn list(&self, owner: Option<&Identity>, mounts: &MountMap) -> Result<Vec<HookInfo>> {
-        let all = store::all(&mut self.parts.db.read()?)?;
-        all.iter().filter(|hook| hook.belongs_to(owner)).map(|hook| self.describe(hook, mounts)).collect()
-    }
-
-    fn remove(&self, name: &str, owner: Option<&Identity>) -> Result<()> {
-        self.parts.revision.change(|sql| {
-            let hook = store::require(sql, name, owner)?;
-            store::remove(sql, &hook).and_then(|()| observers::removed(sql, &hook))
-        })
-    }
-
-    fn test(
-        &self,
-        name: &str,
-        owner: Option<&Identity>,
-        make_up: &dyn Fn(&Entry) -> Result<HookEvent>,
-    ) -> Result<TestResult> {
-        let (hook, table) = (store::require(&mut self.parts.db.read()?, name, owner)?, self.table()?);
-        let entry = table.of(hook.phase).iter().find(|entry| entry.hook.id == hook.id);
-        let entry = entry.ok_or_else(|| refused!(InvalidState, "this node does not show the zone of hook {name:?}"))?;
-        let event = make_up(entry)?;
-        let reason = self.invoke(&entry.hook, &event, None, &|| true).err().map(|veto| veto.0);
-        Ok(TestResult { phase: hook.phase, allowed: reason.is_none(), reason, matches: entry.concerns(&event) })
-    }
-
     fn owner_layer(&self) -> Arc<dyn Layer + Send + Sync> {
         Arc::new(guard::GuardLayer { hooks: self.this.clone(), session: None })
     }

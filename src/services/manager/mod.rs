@@ -1,27 +1,14 @@
-//! [`Services`]: builds the built-in services, loads them when they are needed, and answers requests to them.
+//! [`Services`]: builds the built-in services, loads them when they are needed, and routes requests to them.
 
-mod access;
-mod context;
 mod dispatch;
-mod front_end;
-mod hooks;
-mod jobs;
-mod members;
-mod review;
-mod runs;
-mod search;
-mod skills;
-mod tasks;
-mod triggers;
-mod workspaces;
 
 use std::sync::Arc;
 
-use nexus_kernel::{Error as KernelError, FileId, Ino};
+use nexus_kernel::{Error as KernelError, FileId};
 use parking_lot::Mutex;
 
 use crate::agents::Agents;
-use crate::api::{Action, ServiceInfo};
+use crate::api::ServiceInfo;
 use crate::auth::{Auth, Credential};
 use crate::context::Contexts;
 use crate::db::shared_cache::SharedCache;
@@ -30,10 +17,10 @@ use crate::error::{Error, Result, refused};
 use crate::event_bus::EventBus;
 use crate::event_log::AuditLog;
 use crate::hooks::Hooks;
-use crate::host::Host;
-use crate::namespaces::{NamespaceManager, Namespaces, View};
-use crate::parts::Parts;
-use crate::principal::{Caller, Principal};
+use crate::host::{Host, MountMap};
+use crate::namespaces::Namespaces;
+use crate::parts::{Dispatch, Parts};
+use crate::principal::Caller;
 use crate::rebac::Rebac;
 use crate::registry::{Metric, Service, ServiceRegistry, Trouble, TroubleKind};
 use crate::review::{Reviewer, Sources};
@@ -43,27 +30,19 @@ use crate::skills::Skills;
 use crate::tasks::Tasks;
 use crate::tree::Tree;
 
-pub use crate::agents::RunPoint;
-pub use runs::{RunStart, StartedRun};
-pub use workspaces::{DelegatedRights, WorkspaceCloser, WorkspaceSource, WorkspaceView, WriteRights};
-
 /// The built-in services of an open volume. Until one is loaded, they run nothing and store nothing.
 pub struct Services {
-    registry: Arc<ServiceRegistry>,
-    host: Arc<dyn Host>,
-    tree: Tree,
-    db: Arc<Db>,
-    log: Arc<AuditLog>,
-    auth: Arc<Auth>,
-    rebac: Arc<Rebac>,
-    agents: Arc<Agents>,
-    namespaces: Arc<dyn NamespaceManager>,
-    parts: Parts,
-    hooks: Arc<Hooks>,
-    search: Arc<Search>,
-    skills: Arc<Skills>,
-    contexts: Arc<Contexts>,
-    scheduler: Arc<Scheduler>,
+    pub(crate) registry: Arc<ServiceRegistry>,
+    pub(crate) parts: Parts,
+    /// Each request is answered by one of these, or by the manager itself.
+    dispatchers: Vec<Arc<dyn Dispatch>>,
+    from_root: MountMap,
+    // The services that front ends also call directly.
+    pub(crate) log: Arc<AuditLog>,
+    pub(crate) auth: Arc<Auth>,
+    pub(crate) rebac: Arc<Rebac>,
+    pub(crate) hooks: Arc<Hooks>,
+    pub(crate) scheduler: Arc<Scheduler>,
     reviewer: Reviewer,
     /// The services to load at the next start. Held while any are loaded or unloaded.
     remembered: Mutex<Vec<String>>,
@@ -86,12 +65,13 @@ impl Services {
         let tasks = Tasks::new(host.clone(), db.clone(), agents.clone(), namespaces.clone(), Arc::downgrade(&registry));
         let parts = Parts {
             host: host.clone(),
-            tree: tree.clone(),
-            db: db.clone(),
+            tree,
+            db,
             bus: bus.clone(),
             revision,
             log: log.clone(),
             history: log.clone(),
+            agents: agents.clone(),
             namespaces: namespaces.clone(),
             tasks: Arc::new(tasks),
         };
@@ -106,26 +86,22 @@ impl Services {
         let work: [Arc<dyn Service>; 5] =
             [hooks.clone(), search.clone(), skills.clone(), contexts.clone(), scheduler.clone()];
         access.into_iter().chain(work).try_for_each(|service| registry.offer(service))?;
-        let remembered = Mutex::default();
-        let reviewer = Reviewer::new(Sources { parts: parts.clone(), hooks: hooks.clone(), auth: auth.clone() });
+        let sources = Sources { parts: parts.clone(), hooks: hooks.clone(), auth: auth.clone() };
+        let access: [Arc<dyn Dispatch>; 5] = [log.clone(), auth.clone(), rebac.clone(), agents, namespaces];
+        let work: [Arc<dyn Dispatch>; 6] =
+            [hooks.clone(), search, skills, contexts, scheduler.clone(), Arc::new(sources.clone())];
         Ok(Services {
             registry,
-            host,
-            tree,
-            db,
+            parts,
+            dispatchers: access.into_iter().chain(work).collect(),
+            from_root: MountMap::identity(),
             log,
             auth,
             rebac,
-            agents,
-            namespaces,
-            parts,
             hooks,
-            search,
-            skills,
-            contexts,
             scheduler,
-            reviewer,
-            remembered,
+            reviewer: Reviewer::new(sources),
+            remembered: Mutex::default(),
             failed_to_resume: Mutex::default(),
         })
     }
@@ -159,7 +135,7 @@ impl Services {
         self.require_known(name)?;
         // Building the name index can take long, and nothing else can be loaded while a service starts.
         if self.needs_log(name) {
-            self.tree.journal(FileId::ROOT.zone())?;
+            self.parts.tree.journal(FileId::ROOT.zone())?;
         }
         let loaded = self
             .registry
@@ -167,7 +143,7 @@ impl Services {
             .map_err(|error| Error::from(error).context(format!("cannot load the service {name}")))?;
         let new: Vec<_> = loaded.iter().filter(|name| !remembered.contains(name)).cloned().collect();
         remembered.extend(new);
-        self.host.remember(&remembered).map(|()| loaded)
+        self.parts.host.remember(&remembered).map(|()| loaded)
     }
 
     /// Unloads a service and those that need it, which closes their views for good. Returns their names.
@@ -181,7 +157,7 @@ impl Services {
             Err(error) => return Err(error.into()),
         }
         remembered.retain(|other| other != name && !gone.contains(other));
-        self.host.remember(&remembered)?;
+        self.parts.host.remember(&remembered)?;
         if gone.iter().any(|name| name == AuditLog::NAME) {
             self.log.stop_journals();
         }
@@ -211,11 +187,6 @@ impl Services {
             summary: service.summary().to_owned(),
         };
         all.iter().map(describe).collect()
-    }
-
-    /// Sets who knows the writers of a front end that does not report its opens.
-    pub fn set_writer_probe(&self, probe: Arc<dyn crate::WriterProbe>) {
-        self.log.closes.set_probe(probe);
     }
 
     /// The figures of all loaded services.
@@ -254,75 +225,10 @@ impl Services {
     }
 
     /// Fails unless the service `auth` is loaded. A stranger must not be able to load it.
-    fn require_auth(&self) -> Result<()> {
+    pub(crate) fn require_auth(&self) -> Result<()> {
         match self.registry.watch(Auth::NAME).strong_count() {
             0 => Err(Error::Denied("only the volume's owner is admitted while the service auth is not loaded".into())),
             _ => Ok(()),
         }
-    }
-
-    /// Fails unless the caller is an admin, or has a right on a file and on everything below it.
-    pub fn require_subtree(&self, caller: &Caller, dir: FileId, action: Action) -> Result<()> {
-        if caller.is_admin() {
-            return Ok(());
-        }
-        self.load_for(caller, Namespaces::NAME)?;
-        match self.namespaces.viewpoint(&caller.identity()?)?.allows_everywhere(dir, action) {
-            Ok(true) => Ok(()),
-            Ok(false) | Err(Error::Volume(_)) => {
-                Err(Error::Denied(format!("this needs the right to {action} the directory and everything below it")))
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Records a command that has changed something or has been refused, if the event log is loaded.
-    pub fn record_command(&self, caller: &Caller, description: &str, refusal: Option<&str>) {
-        let who = caller.principal.clone().unwrap_or_else(|| Principal::Owner.to_string());
-        match refusal {
-            None => self.parts.log.note_action(&who, "admin", description.to_owned()),
-            Some(reason) => self.parts.log.note_action(&who, "denied", format!("{description}: {reason}")),
-        }
-    }
-
-    /// Opens the view of a user or agent, or that of one `run` of an agent. It is for admins only.
-    pub fn open_view(&self, principal: &str, run: Option<u64>) -> Result<View> {
-        self.load(Namespaces::NAME)?;
-        self.namespaces.open(self.principal(principal)?, run, &self.registry)
-    }
-
-    /// Runs `share`, which turns the directory `dir` into a zone, and carries grants and scopes over to that zone.
-    pub fn carrying_over<T, E: From<String>>(&self, dir: FileId, share: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
-        if !self.host.has_records() {
-            return share();
-        }
-        let before = || -> Result<_> {
-            self.db.read()?.counter("schema")?;
-            let (parent, name) = self.host.fs().parent_and_name(dir)?;
-            Ok((self.tree.key(dir)?, parent, name))
-        };
-        let (top, parent, name) = match before() {
-            Err(error @ Error::Store(_)) => {
-                return Err(format!("cannot carry the directory's grants over: {error}").into());
-            }
-            Err(_) => return share(),
-            Ok(found) => found,
-        };
-        let shared = share()?;
-        let carried = self.tree.child(parent, &name).and_then(|root| {
-            let first_new = self.tree.zone(dir.zone())?.usage()?.next_ino;
-            if root.node.ino() == Ino::ROOT { self.rebac.carry_over(top, first_new, root.node.zone()) } else { Ok(()) }
-        });
-        carried.map_err(|error| format!("the directory is a zone now, but its grants must be given again: {error}"))?;
-        Ok(shared)
-    }
-
-    /// Loads the service that a request needs. An agent cannot undo an admin's decision to unload it.
-    fn load_for(&self, caller: &Caller, name: &str) -> Result<()> {
-        let is_agent = matches!(caller.identity()?, Principal::Agent(_));
-        if is_agent && self.registry.watch(name).strong_count() == 0 {
-            return Err(Error::Denied(format!("the service {name} is not loaded")));
-        }
-        self.load(name).map(drop)
     }
 }

@@ -3,6 +3,7 @@
 mod ancestors;
 mod copies;
 mod delegation;
+mod dispatch;
 mod edits;
 pub mod git_guard;
 pub mod guard;
@@ -46,6 +47,7 @@ use crate::tracked::Tracked;
 use crate::tree::Tree;
 use crate::util::Worker;
 
+pub use dispatch::{RunStart, StartedRun, begin_run};
 pub use edits::{Edit, EditKind, EntryName, ShownName, ViewNames};
 use policy::Policy;
 pub use rights::ViewRights;

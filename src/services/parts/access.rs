@@ -1,6 +1,6 @@
 //! What a caller may do with principals and files, beyond its level.
 //!
-//! A request passes up to three checks. `dispatch.rs` has compared the caller's *level* with the request's. The other two
+//! A request passes up to three checks. The manager has compared the caller's *level* with the request's. The other two
 //! are here, and an admin passes both.
 //!
 //! - **Principals.** A caller acts only for its *family*: itself, its agents, and their sub-agents. It manages the agents
@@ -18,24 +18,24 @@
 //! | bob | `grant eve viewer /app` | `file` | Allowed, unless something below `/app` is kept from him |
 //! | bob | `grant eve viewer /payroll` | `file` | Not found, whether or not it exists |
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use nexus_kernel::util::cold::ColdSort;
-use nexus_rebac::{Object, User};
+use nexus_kernel::FileId;
+use nexus_rebac::Object;
 
-use super::Services;
+use super::{Call, Parts};
 use crate::agents::{Limits, Survey, store};
-use crate::api::{Action, GrantInfo, RawPath, RightsSpec, Scope};
+use crate::api::{Action, RawPath, Scope};
 use crate::auth::users;
-use crate::error::{Error, Result, invalid};
-use crate::host::MountMap;
-use crate::namespaces::Viewpoint;
-use crate::principal::{Caller, Principal};
-use crate::rebac::tuples::{self, file_object};
+use crate::error::{Error, Result, invalid, refused};
+use crate::namespaces::{Namespaces, Viewpoint};
+use crate::principal::Principal;
+use crate::rebac::tuples::file_object;
+use crate::tasks::is_temporary_branch;
 
-impl Services {
+impl Parts {
     /// Parses `user:NAME`, `agent:NAME`, or a name that only one of them has.
-    pub(super) fn principal(&self, text: &str) -> Result<Principal> {
+    pub fn principal(&self, text: &str) -> Result<Principal> {
         if text.contains(':') {
             return Principal::parse(text);
         }
@@ -51,122 +51,129 @@ impl Services {
         }
     }
 
+    /// The directory that a branch was made of, if a client can open that branch.
+    pub fn branch_directory(&self, name: &str) -> Result<FileId> {
+        let dir = self.host.branch_directory(name)?;
+        if self.host.fs().router().is_view(dir.zone()) {
+            return Err(refused!(Unsupported, "branch {name:?} is of another branch, which a client cannot open"));
+        }
+        Ok(dir)
+    }
+}
+
+impl Call<'_> {
     /// The caller with its agents and their sub-agents, or `None` for an admin, who acts for everybody.
-    pub(super) fn family(&self, caller: &Caller) -> Result<Option<Vec<String>>> {
-        let family =
-            (!caller.is_admin()).then(|| store::family(&mut self.db.read()?, &caller.identity()?)).transpose()?;
-        Ok(family.map(|family| family.iter().map(Principal::to_string).collect()))
+    pub fn family(self) -> Result<Option<Vec<String>>> {
+        if self.caller.is_admin() {
+            return Ok(None);
+        }
+        let family = store::family(&mut self.parts.db.read()?, &self.caller.identity()?)?;
+        Ok(Some(family.iter().map(Principal::to_string).collect()))
+    }
+
+    /// Whether the caller is an admin, or `principal` is the caller or one of its agents.
+    pub fn acts_for(self, principal: &str) -> Result<bool> {
+        Ok(self.family()?.is_none_or(|family| family.iter().any(|member| member == principal)))
     }
 
     /// Parses a principal that the caller can act for: itself or one of its agents.
-    pub(super) fn represented(&self, caller: &Caller, text: &str) -> Result<Principal> {
-        let principal = self.principal(text)?;
-        match self.family(caller)?.is_none_or(|family| family.contains(&principal.to_string())) {
-            true => Ok(principal),
-            false => Err(Error::Denied(format!("{principal} is neither you nor one of your agents"))),
+    pub fn represented(self, text: &str) -> Result<Principal> {
+        let principal = self.parts.principal(text)?;
+        if !self.acts_for(&principal.to_string())? {
+            return Err(Error::Denied(format!("{principal} is neither you nor one of your agents")));
         }
+        Ok(principal)
     }
 
     /// Parses the name of an agent that is below the caller.
-    pub(super) fn managed_agent(&self, caller: &Caller, name: &str) -> Result<Principal> {
-        let agent = self.represented(caller, &format!("agent:{name}"))?;
-        if agent == caller.identity()? { Err(Error::Denied("an agent cannot manage itself".into())) } else { Ok(agent) }
+    pub fn managed_agent(self, name: &str) -> Result<Principal> {
+        let agent = self.represented(&format!("agent:{name}"))?;
+        if agent == self.caller.identity()? {
+            return Err(Error::Denied("an agent cannot manage itself".into()));
+        }
+        Ok(agent)
     }
 
     /// The caller's rights. An admin has all.
-    pub(super) fn viewpoint(&self, caller: &Caller) -> Result<Viewpoint> {
-        self.namespaces.viewpoint(&if caller.is_admin() { Principal::Owner } else { caller.identity()? })
+    pub fn viewpoint(self) -> Result<Viewpoint> {
+        let principal = if self.caller.is_admin() { Principal::Owner } else { self.caller.identity()? };
+        self.parts.namespaces.viewpoint(&principal)
     }
 
     /// Resolves a path on which the caller has a right, and returns it from the volume's root.
-    pub(super) fn file(
-        &self,
-        caller: &Caller,
-        path: &RawPath,
-        action: Action,
-        mounts: &MountMap,
-    ) -> Result<(Object, PathBuf)> {
-        let (view, path) = (self.viewpoint(caller)?, mounts.to_volume(&path.0)?);
-        let file = view.resolve(&path, mounts)?.node;
+    pub fn file(self, path: &RawPath, action: Action) -> Result<(Object, PathBuf)> {
+        let (view, path) = (self.viewpoint()?, self.mounts.to_volume(&path.0)?);
+        let file = view.resolve(&path, self.mounts)?.node;
         if !view.rights(file)?.allows(action) {
-            return Err(Error::Denied(format!("{} cannot {action} {}", view.principal(), mounts.text(&path))));
+            return Err(Error::Denied(format!("{} cannot {action} {}", view.principal(), self.mounts.text(&path))));
         }
         // A grant is inherited, so it must not reach what the granter is kept out of.
         if action == Action::Share {
-            self.require_subtree(caller, file, action)?;
+            self.require_subtree(file, action)?;
         }
-        Ok((file_object(&self.tree.key(file)?), path))
+        Ok((file_object(&self.parts.tree.key(file)?), path))
     }
 
-    pub(super) fn limits(
-        &self,
-        caller: &Caller,
-        owner: &Principal,
-        scope: &Scope,
-        mounts: &MountMap,
-    ) -> Result<Limits> {
-        let parent = matches!(owner, Principal::Agent(_)).then(|| self.namespaces.viewpoint(owner)).transpose()?;
-        Limits::new(scope, &self.viewpoint(caller)?, parent.as_ref(), mounts)
+    /// Fails unless the caller is an admin, or has a right on a file and on everything below it.
+    pub fn require_subtree(self, dir: FileId, action: Action) -> Result<()> {
+        if self.caller.is_admin() {
+            return Ok(());
+        }
+        self.load(Namespaces::NAME)?;
+        match self.parts.namespaces.viewpoint(&self.caller.identity()?)?.allows_everywhere(dir, action) {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(Error::Volume(_)) => {
+                Err(Error::Denied(format!("this needs the right to {action} the directory and everything below it")))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the directory of a branch. One that is hidden from the caller gets the same error as a missing one.
+    pub fn readable_branch(self, name: &str) -> Result<FileId> {
+        let missing = || refused!(NotFound, "there is no branch {name:?} of a directory that you may read all of");
+        match self.parts.branch_directory(name) {
+            _ if is_temporary_branch(name) => Err(missing()),
+            Ok(dir) if self.may_read_all(dir)? => Ok(dir),
+            Err(error) if self.caller.is_admin() => Err(error),
+            Ok(_) | Err(Error::Refused(_)) => Err(missing()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// A branch or snapshot can have a file that has since moved to a hidden path, so a part is not enough.
+    pub fn may_read_all(self, dir: FileId) -> Result<bool> {
+        match self.require_subtree(dir, Action::Read) {
+            Err(Error::Denied(_)) => Ok(false),
+            checked => checked.map(|()| true),
+        }
+    }
+
+    /// Resolves a scope for an agent of `owner`.
+    pub fn limits(self, owner: &Principal, scope: &Scope) -> Result<Limits> {
+        let parent =
+            matches!(owner, Principal::Agent(_)).then(|| self.parts.namespaces.viewpoint(owner)).transpose()?;
+        Limits::new(scope, &self.viewpoint()?, parent.as_ref(), self.mounts)
     }
 
     /// Adds the rules that follow from the files as they are now.
-    pub(super) fn surveyed(&self, caller: &Caller, mut limits: Limits, mounts: &MountMap) -> Result<Limits> {
-        let derived = Survey::new(&limits, &self.viewpoint(caller)?, mounts)?.into_rules()?;
+    pub fn surveyed(self, mut limits: Limits) -> Result<Limits> {
+        let derived = Survey::new(&limits, &self.viewpoint()?, self.mounts)?.into_rules()?;
         limits.rules.extend(derived);
         Ok(limits)
     }
 
-    /// Answers [`Request::CheckRules`](crate::api::Request::CheckRules).
-    pub(super) fn check_rules(
-        &self,
-        caller: &Caller,
-        rights: &RightsSpec,
-        on_branch: bool,
-        mounts: &MountMap,
-    ) -> Result<Vec<String>> {
-        let agent = rights.agent.as_deref().map(|name| store::named(&mut self.db.read()?, name)).transpose()?.flatten();
-        if let Some(agent) = &agent {
-            self.represented(caller, &agent.principal().to_string())?;
+    /// Returns the owner of the agent that is to run, and the limits that it was registered with.
+    pub fn owner_and_limits(self, name: &str, owner: Option<&str>) -> Result<(Principal, Option<Limits>)> {
+        let owner = owner.map(|text| self.represented(text)).transpose()?;
+        match store::named(&mut self.parts.db.read()?, name)? {
+            None => Ok((owner.map_or_else(|| self.caller.identity(), Ok)?, None)),
+            Some(_) if self.managed_agent(name).is_err() && !self.caller.is_admin() => {
+                Err(refused!(AlreadyExists, "agent {name:?} is not one of yours").hint("choose another name"))
+            }
+            Some(agent) if owner.is_none_or(|owner| owner == agent.owner) => Ok((agent.owner, agent.record.limits)),
+            Some(agent) => Err(refused!(AlreadyExists, "agent {name:?} belongs to {}", agent.owner)
+                .hint("leave --for out, or choose another name")),
         }
-        let registered = agent.and_then(|agent| agent.record.limits);
-        let mut scope = rights.scope.clone();
-        if scope.read.is_empty() && scope.write.is_empty() && registered.is_none() {
-            scope.write.extend(rights.dir.clone());
-        }
-        let viewpoint = self.viewpoint(caller)?;
-        let limits = Limits::new(&scope, &viewpoint, None, mounts)?.within(registered.as_ref());
-        let mut warnings = Survey::new(&limits, &viewpoint, mounts)?.warnings(&viewpoint, &*self.host, on_branch)?;
-        let zones = limits.anchors.iter().filter_map(|anchor| self.tree.zone_index(&anchor.dir.zone));
-        if on_branch && zones.filter_map(|index| self.tree.zone(index).ok()).any(|zone| zone.is_offline()) {
-            warnings.push("its zone is offline, so a job waits until `nexus-fuse zone status` shows it online".into());
-        }
-        Ok(warnings)
-    }
-
-    /// The grants on a file and on the directories above it, from the top down.
-    pub(super) fn grants(&self, path: &Path, mounts: &MountMap) -> Result<Vec<GrantInfo>> {
-        let mut found = Vec::new();
-        for path in path.ancestors() {
-            let object = file_object(&self.tree.key(self.tree.resolve(path)?.node)?);
-            found.extend(tuples::on(&mut self.db.read()?, &object)?.into_iter().map(|tuple| {
-                GrantInfo {
-                    user: match &tuple.user {
-                        User::Userset(group, relation) if group.kind == "group" && relation == "member" => {
-                            group.to_string()
-                        }
-                        user => user.to_string(),
-                    },
-                    relation: tuple.relation,
-                    path: mounts.show(path),
-                    condition: tuple
-                        .condition
-                        .map(|condition| (condition.name, serde_json::Value::from(condition.context).to_string())),
-                }
-            }));
-        }
-        found.cold_sort_by(|one, other| {
-            (&one.path.0, &one.user, &one.relation).cmp(&(&other.path.0, &other.user, &other.relation))
-        });
-        Ok(found)
     }
 }

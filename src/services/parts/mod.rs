@@ -1,7 +1,11 @@
-//! [`Parts`]: what hooks, jobs, manifests, search and skills are built on.
+//! [`Parts`]: what the services are built on, and [`Dispatch`]: how a request reaches one of them.
+
+mod access;
+mod call;
 
 use std::sync::Arc;
 
+use crate::agents::Agents;
 use crate::clock::WallClock;
 use crate::db::{Db, Revision};
 use crate::event_bus::EventBus;
@@ -10,6 +14,8 @@ use crate::host::Host;
 use crate::namespaces::NamespaceManager;
 use crate::tasks::Tasks;
 use crate::tree::Tree;
+
+pub use call::{Call, Dispatch, Loader, Route, done};
 
 #[derive(Clone)]
 pub struct Parts {
@@ -20,6 +26,7 @@ pub struct Parts {
     pub revision: Arc<Revision>,
     pub log: Arc<dyn EventLog>,
     pub history: Arc<dyn ChangeHistory>,
+    pub agents: Arc<Agents>,
     pub namespaces: Arc<dyn NamespaceManager>,
     pub tasks: Arc<Tasks>,
 }

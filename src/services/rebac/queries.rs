@@ -142,3 +142,6 @@ impl Rebac {
         Ok(answer)
     }
 }
+
+#[path = "dispatch.rs"]
+mod dispatch;

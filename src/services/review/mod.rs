@@ -4,6 +4,8 @@
 //! cannot disagree with what really happens. `status`, `doctor` and the metrics get its warnings as [`Trouble`]s. The
 //! `ls` commands show the same reasons, and a command that changes rights prints how the list has changed.
 
+mod dispatch;
+mod members;
 pub mod notices;
 mod restored_zones;
 
@@ -129,7 +131,7 @@ impl Sources {
 
 /// Makes the warnings afresh for each `status`, which must not wait for a record store that hangs.
 pub struct Reviewer {
-    pub sources: Sources,
+    sources: Sources,
     running: Mutex<Option<RunningReview>>,
     last: Mutex<Vec<Trouble>>,
 }

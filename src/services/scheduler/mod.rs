@@ -2,6 +2,7 @@
 //! docs/internals/scheduler.md explains why.
 
 mod attempt;
+mod dispatch;
 mod job;
 mod policy;
 mod queue;
@@ -27,6 +28,7 @@ use crate::triggers::Triggers;
 use crate::util::{Worker, random};
 
 use attempt::Attempt;
+pub use dispatch::job_definition;
 pub use job::{Definition, NewJob, Origin};
 pub use store::create_tables;
 

@@ -3,6 +3,7 @@
 //! The record store has each file's words and vectors, but not its text. It only ranks: a hit and its excerpt come from
 //! the file as it is at the time of the search.
 
+mod dispatch;
 mod embedder;
 mod endpoint;
 mod indexer;
@@ -30,8 +31,8 @@ use crate::tasks::Identity;
 use crate::util::Worker;
 
 use endpoint::Model;
-pub use query::Question;
-pub use reader::Reader;
+use query::Question;
+use reader::Reader;
 pub use store::{Index, create_tables, has_index_of};
 
 pub const NAME: &str = "search";

@@ -2,6 +2,7 @@
 //!
 //! Views follow the record store whether or not the service is loaded, so all nodes that share it show the same skills.
 
+mod dispatch;
 pub mod format;
 pub mod store;
 mod uploads;

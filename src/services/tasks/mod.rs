@@ -5,6 +5,7 @@
 pub mod bundles;
 pub mod reach;
 mod restored_zone;
+mod rights;
 mod runner;
 mod stored;
 
@@ -29,6 +30,7 @@ use crate::tree::Tree;
 use crate::util::random;
 
 pub use restored_zone::RestoredZone;
+pub use rights::{DEFAULT_MOUNT_POINT, confinement};
 pub use runner::{Capture, Runner, Stream, Watcher};
 pub use stored::{Confinement, Identity, Program};
 

@@ -2,28 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
-use super::Services;
+use super::{Confinement, Identity, Task};
 use crate::agents::{AgentRegistry, store};
 use crate::api::{Action, RawPath, RightsSpec, Scope};
 use crate::error::{Result, invalid, refused};
-use crate::host::MountMap;
-use crate::principal::{Caller, Principal, checked_name};
-use crate::tasks::{Confinement, Identity, Task};
+use crate::parts::{Call, Parts};
+use crate::principal::{Principal, checked_name};
 
 /// Where a command sees the volume if it was added by a client, whose paths start at the volume's root.
-pub(super) const DEFAULT_MOUNT_POINT: &str = "/mnt/nexus";
+pub const DEFAULT_MOUNT_POINT: &str = "/mnt/nexus";
 
 /// Checks the rights of a new command. Unless they name paths or a known agent, the command gets `default`: a right
 /// on one directory, given from the volume's root. An unknown agent is registered with the command's scope.
-pub(super) fn confinement(
-    services: &Services,
-    caller: &Caller,
-    spec: &RightsSpec,
-    default: Option<(Action, &Path)>,
-    mounts: &MountMap,
-) -> Result<Confinement> {
-    let agent =
-        spec.agent.as_deref().map(|name| store::named(&mut services.db.read()?, name).map(|found| (name, found)));
+pub fn confinement(call: Call<'_>, spec: &RightsSpec, default: Option<(Action, &Path)>) -> Result<Confinement> {
+    let Call { parts, mounts, .. } = call;
+    let agent = spec.agent.as_deref().map(|name| store::named(&mut parts.db.read()?, name).map(|found| (name, found)));
     let (agent, mut given) = (agent.transpose()?, spec.scope.clone());
     let registered = agent.as_ref().and_then(|(_, found)| found.as_ref());
     if given.read.is_empty() && given.write.is_empty() && registered.is_none() {
@@ -33,23 +26,22 @@ pub(super) fn confinement(
         })?;
         if action == Action::Read { &mut given.read } else { &mut given.write }.push(mounts.show(dir));
     }
-    let adder = caller.identity()?;
-    let limits = services.limits(caller, &adder, &given, mounts)?;
-    let limits =
-        services.surveyed(caller, limits.within(registered.and_then(|agent| agent.record.limits.as_ref())), mounts)?;
+    let adder = call.caller.identity()?;
+    let limits = call.limits(&adder, &given)?;
+    let limits = call.surveyed(limits.within(registered.and_then(|agent| agent.record.limits.as_ref())))?;
     let runs_as = match &agent {
         None => adder.clone(),
-        Some((name, Some(_))) => services.represented(caller, &format!("agent:{name}"))?,
+        Some((name, Some(_))) => call.represented(&format!("agent:{name}"))?,
         Some((name, None)) => {
-            services.agents.branch_dir(&limits)?;
-            if services.host.has_snapshots(&format!("agent:{}:", checked_name("agent", name)?))? {
+            parts.agents.branch_dir(&limits)?;
+            if parts.host.has_snapshots(&format!("agent:{}:", checked_name("agent", name)?))? {
                 return Err(
                     refused!(AlreadyExists, "an agent {name:?} still has snapshots").hint("choose another name")
                 );
             }
             // Another request may have registered it meanwhile.
-            let added = services.agents.add(name, &adder, &limits, None);
-            services.represented(caller, &format!("agent:{name}")).map_err(|error| added.err().unwrap_or(error))?
+            let added = parts.agents.add(name, &adder, &limits, None);
+            call.represented(&format!("agent:{name}")).map_err(|error| added.err().unwrap_or(error))?
         }
     };
 
@@ -65,23 +57,23 @@ pub(super) fn confinement(
         hide: given.hide.iter().map(pattern).collect::<Result<_>>()?,
         read_only: given.read_only.iter().map(pattern).collect::<Result<_>>()?,
     };
-    let (root, mut sql) = (RawPath("/".into()), services.db.read()?);
+    let (root, mut sql) = (RawPath("/".into()), parts.db.read()?);
     let mut rights = Confinement {
         added_by: Identity::of(&mut sql, &adder)?,
         runs_as: Identity::of(&mut sql, &runs_as)?,
         scope,
         derived: limits.rules.into_iter().filter(|rule| rule.origin.is_some()).collect(),
         dir: root.clone(),
-        zone: services.tree.key(services.tree.root())?.zone,
+        zone: parts.tree.key(parts.tree.root())?.zone,
         zone_path: root.clone(),
         mount_point: RawPath(DEFAULT_MOUNT_POINT.into()),
         subdir: root,
     };
-    let task = services.parts.tasks.task(&rights)?;
-    let home = services.parts.tasks.writable_dir(&rights, &task)?.map(|dir| services.tree.path(dir)).transpose()?;
-    let first = || first_path(services, &rights.scope, &runs_as).or(default.map(|(_, dir)| dir.to_owned()));
+    let task = parts.tasks.task(&rights)?;
+    let home = parts.tasks.writable_dir(&rights, &task)?.map(|dir| parts.tree.path(dir)).transpose()?;
+    let first = || first_path(parts, &rights.scope, &runs_as).or(default.map(|(_, dir)| dir.to_owned()));
     let home = home.or_else(first).unwrap_or_else(|| "/".into());
-    let own = services.namespaces.task_viewpoint(&Task::new(rights.runs_as.clone()))?;
+    let own = parts.namespaces.task_viewpoint(&Task::new(rights.runs_as.clone()))?;
     if let Some(path) =
         rights.scope.read.iter().chain(&rights.scope.write).find(|path| own.resolve(&path.0, mounts).is_err())
     {
@@ -90,10 +82,10 @@ pub(super) fn confinement(
             .hint("see `nexus-fuse agent show`"));
     }
     // A working directory that the command cannot see is no error: it starts in its own files then.
-    let viewpoint = services.namespaces.task_viewpoint(&task)?;
+    let viewpoint = parts.namespaces.task_viewpoint(&task)?;
     let dir = spec.dir.as_ref().and_then(|dir| mounts.to_volume(&dir.0).ok());
     rights.dir.0 = dir.filter(|dir| viewpoint.resolve(dir, mounts).is_ok()).unwrap_or_else(|| home.clone());
-    let sites = Vec::from_iter(services.tree.zone_sites()?.into_values());
+    let sites = Vec::from_iter(parts.tree.zone_sites()?.into_values());
     let site_of = |path: &Path| {
         sites.iter().filter(|site| path.starts_with(&site.path)).max_by_key(|site| site.path.as_os_str().len())
     };
@@ -109,11 +101,11 @@ pub(super) fn confinement(
 }
 
 /// The first readable path of a scope, or else of the agent's own.
-fn first_path(services: &Services, scope: &Scope, runs_as: &Principal) -> Option<PathBuf> {
+fn first_path(parts: &Parts, scope: &Scope, runs_as: &Principal) -> Option<PathBuf> {
     scope.read.first().map(|path| path.0.clone()).or_else(|| {
         let Principal::Agent(name) = runs_as else { return None };
-        let agent = store::require(&mut services.db.read().ok()?, name).ok()?;
+        let agent = store::require(&mut parts.db.read().ok()?, name).ok()?;
         let anchor = agent.limits().next()?.anchors.first()?;
-        services.tree.path(services.tree.candidates(&anchor.dir).pop()?).ok()
+        parts.tree.path(parts.tree.candidates(&anchor.dir).pop()?).ok()
     })
 }

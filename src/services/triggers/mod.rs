@@ -1,6 +1,7 @@
 //! [`Triggers`]: submits jobs when files change and on schedules. It is part of the service `scheduler`.
 
 mod cron;
+mod dispatch;
 mod files;
 mod filter;
 mod moved;
@@ -26,33 +27,15 @@ use crate::tasks::reach::ZONE_NOT_SHOWN;
 use crate::tasks::{Identity, bundles, reach};
 use crate::util::{Worker, random};
 
-pub use cron::{Schedule, VARIABLES as CRON_VARIABLES};
-pub use files::VARIABLES as FILE_VARIABLES;
-pub use filter::FileFilter;
+use cron::Schedule;
+pub use dispatch::answer;
+use filter::FileFilter;
 use store::Trigger;
 pub use store::{Source, create_tables};
 
 const MAX_TRIGGERS: usize = 1000;
 /// The limit for each user below admin.
 const MAX_OWN_TRIGGERS: usize = 100;
-
-/// What can be asked of triggers. With `owner`, those of others do not exist.
-pub trait TriggerRegistry: Send + Sync {
-    /// Fails if a trigger of this name could not be added.
-    fn check_room(&self, name: &str, owner: Option<&Identity>) -> Result<()>;
-    /// Adds a trigger, with the bundles that its job names. It fires for all that happens after this has returned.
-    fn add(
-        &self,
-        name: &str,
-        owner: Option<&Identity>,
-        source: Source,
-        definition: Definition,
-        files: &[Bundle],
-        mounts: &MountMap,
-    ) -> Result<TriggerInfo>;
-    fn list(&self, owner: Option<&Identity>, mounts: &MountMap) -> Result<Vec<TriggerInfo>>;
-    fn remove(&self, name: &str, owner: Option<&Identity>) -> Result<()>;
-}
 
 pub struct Triggers {
     parts: Parts,
@@ -101,74 +84,7 @@ impl Triggers {
         ]
     }
 
-    fn describe(
-        &self,
-        sql: &mut Sql<'_>,
-        trigger: Trigger,
-        mut status: TriggerStatus,
-        mounts: &MountMap,
-    ) -> Result<TriggerInfo> {
-        if status.error.is_none() {
-            status.error = lapse(&self.parts, &trigger)?;
-        }
-        let position = trigger.feed().position(sql)?;
-        let backlog = event_log::end(sql)?.saturating_sub(position.unwrap_or(u64::MAX));
-        let when = match trigger.source {
-            Source::Files { on, pattern, .. } => When::Files { on, path: pattern.show(&self.parts.tree, mounts)? },
-            Source::Cron(spec) => When::Cron(spec),
-        };
-        let Definition { program, rights, .. } = trigger.definition;
-        Ok(TriggerInfo {
-            name: trigger.name,
-            when,
-            owner: rights.added_by.name,
-            runs_as: rights.runs_as.name,
-            command: program.argv,
-            script: program.script.map(|script| script.sha256),
-            backlog,
-            status,
-        })
-    }
-}
-
-/// Says why a trigger does not fire, if it does not.
-pub fn lapse(parts: &Parts, trigger: &Trigger) -> Result<Option<String>> {
-    let rights = &trigger.definition.rights;
-    let mut is_shown = parts.tree.zone_index(&rights.zone).is_some();
-    let mut base = None;
-    if let Source::Files { pattern, .. } = &trigger.source {
-        base = pattern.matcher(&parts.tree)?.map(|matcher| matcher.base);
-        is_shown &= base.is_some();
-    }
-    if is_shown {
-        return reach::obstacle(parts, rights, base.as_deref());
-    }
-    // With a shared record store, another node may fire it.
-    Ok((parts.db.read()?.dialect() == Dialect::Sqlite).then(|| ZONE_NOT_SHOWN.to_owned()))
-}
-
-fn check_room(sql: &mut Sql<'_>, name: &str, owner: Option<&Identity>) -> Result<()> {
-    let all = store::all(sql)?;
-    if all.iter().any(|trigger| trigger.name == name) {
-        return Err(
-            refused!(AlreadyExists, "there is already a trigger {name:?}").hint("remove it, or choose another name")
-        );
-    }
-    let own = all.iter().filter(|trigger| owner.is_some() && trigger.belongs_to(owner)).count();
-    if all.len() >= MAX_TRIGGERS || own >= MAX_OWN_TRIGGERS {
-        return Err(refused!(
-            LimitExceeded,
-            "there can be {MAX_TRIGGERS} triggers, and {MAX_OWN_TRIGGERS} of one operator"
-        ));
-    }
-    Ok(())
-}
-
-impl TriggerRegistry for Triggers {
-    fn check_room(&self, name: &str, owner: Option<&Identity>) -> Result<()> {
-        check_room(&mut self.parts.db.read()?, name, owner)
-    }
-
+    /// Adds a trigger, with the bundles that its job names. It fires for all that happens after this has returned.
     fn add(
         &self,
         name: &str,
@@ -236,4 +152,66 @@ impl TriggerRegistry for Triggers {
             bundles::release(sql, &trigger.key())
         })
     }
+
+    fn describe(
+        &self,
+        sql: &mut Sql<'_>,
+        trigger: Trigger,
+        mut status: TriggerStatus,
+        mounts: &MountMap,
+    ) -> Result<TriggerInfo> {
+        if status.error.is_none() {
+            status.error = lapse(&self.parts, &trigger)?;
+        }
+        let position = trigger.feed().position(sql)?;
+        let backlog = event_log::end(sql)?.saturating_sub(position.unwrap_or(u64::MAX));
+        let when = match trigger.source {
+            Source::Files { on, pattern, .. } => When::Files { on, path: pattern.show(&self.parts.tree, mounts)? },
+            Source::Cron(spec) => When::Cron(spec),
+        };
+        let Definition { program, rights, .. } = trigger.definition;
+        Ok(TriggerInfo {
+            name: trigger.name,
+            when,
+            owner: rights.added_by.name,
+            runs_as: rights.runs_as.name,
+            command: program.argv,
+            script: program.script.map(|script| script.sha256),
+            backlog,
+            status,
+        })
+    }
+}
+
+/// Says why a trigger does not fire, if it does not.
+pub fn lapse(parts: &Parts, trigger: &Trigger) -> Result<Option<String>> {
+    let rights = &trigger.definition.rights;
+    let mut is_shown = parts.tree.zone_index(&rights.zone).is_some();
+    let mut base = None;
+    if let Source::Files { pattern, .. } = &trigger.source {
+        base = pattern.matcher(&parts.tree)?.map(|matcher| matcher.base);
+        is_shown &= base.is_some();
+    }
+    if is_shown {
+        return reach::obstacle(parts, rights, base.as_deref());
+    }
+    // With a shared record store, another node may fire it.
+    Ok((parts.db.read()?.dialect() == Dialect::Sqlite).then(|| ZONE_NOT_SHOWN.to_owned()))
+}
+
+fn check_room(sql: &mut Sql<'_>, name: &str, owner: Option<&Identity>) -> Result<()> {
+    let all = store::all(sql)?;
+    if all.iter().any(|trigger| trigger.name == name) {
+        return Err(
+            refused!(AlreadyExists, "there is already a trigger {name:?}").hint("remove it, or choose another name")
+        );
+    }
+    let own = all.iter().filter(|trigger| owner.is_some() && trigger.belongs_to(owner)).count();
+    if all.len() >= MAX_TRIGGERS || own >= MAX_OWN_TRIGGERS {
+        return Err(refused!(
+            LimitExceeded,
+            "there can be {MAX_TRIGGERS} triggers, and {MAX_OWN_TRIGGERS} of one operator"
+        ));
+    }
+    Ok(())
 }
