@@ -12,13 +12,13 @@ use nexus_kernel::ports::cache_store::CacheStore;
 use nexus_kernel::ports::record_store::RecordStore;
 use nexus_kernel::query::journal::Touched;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{Clock, FileId, Ino, MetaRead, NexusFs, SystemClock, ZoneIndex};
+use nexus_kernel::{Clock, FileId, Ino, MetaRead, NexusFs, ZoneIndex};
 
 use crate::api::RawPath;
-use crate::error::{Result, invalid, refused};
+use crate::error::{Result, invalid};
 use crate::merge_guard::MergeGuard;
 use crate::steps::{PickText, Revert};
-use crate::undo_types::{LoggedChange, UndoAction, UndoChange, UndoNote};
+use crate::undo_types::{LoggedChange, UndoChange, UndoNote};
 
 /// The open volume, as the services see it. It checks no rights.
 pub trait Host: Send + Sync {
@@ -27,9 +27,7 @@ pub trait Host: Send + Sync {
     /// The file system.
     fn fs(&self) -> &Arc<NexusFs>;
     /// The source of wall time. It must be the clock of the zones, since the services compare it with their timestamps.
-    fn clock(&self) -> &dyn Clock {
-        &SystemClock
-    }
+    fn clock(&self) -> &dyn Clock;
     /// The record store, which is opened on first use.
     fn records(&self) -> nexus_kernel::Result<Arc<dyn RecordStore>>;
     /// Whether the record store may have anything: services have been loaded, or it is a server.
@@ -37,13 +35,9 @@ pub trait Host: Send + Sync {
     /// The cache store.
     fn cache(&self) -> Arc<dyn CacheStore>;
     /// Whether the record store and the cache store are both servers, so that nodes can share cached records.
-    fn shares_cache(&self) -> bool {
-        false
-    }
+    fn shares_cache(&self) -> bool;
     /// The directory for the services' own files, if they can have any.
-    fn state_dir(&self) -> Option<PathBuf> {
-        None
-    }
+    fn state_dir(&self) -> Option<PathBuf>;
     /// Durably notes the services to load at the next start.
     fn remember(&self, services: &[String]) -> Result<()>;
     /// Starts the journal of a zone or branch, after building the name index if necessary.
@@ -64,14 +58,10 @@ pub trait Host: Send + Sync {
     /// The directories of a zone that an attached bucket or a mounted branch covers.
     fn covered(&self, zone: ZoneIndex) -> Vec<FileId>;
     /// The directories that an attached bucket covers, unless that is read-only.
-    fn writable_buckets(&self) -> Vec<FileId> {
-        Vec::new()
-    }
+    fn writable_buckets(&self) -> Vec<FileId>;
     /// Those of a zone's files that another member has open. Members that do not respond have none.
-    fn open_elsewhere(&self, _zone: ZoneIndex, _files: &[nexus_kernel::Ino]) -> BTreeSet<nexus_kernel::Ino> {
-        BTreeSet::new()
-    }
-    /// The members of a replicated zone, without its witnesses.
+    fn open_elsewhere(&self, zone: ZoneIndex, files: &[Ino]) -> BTreeSet<Ino>;
+    /// The members of a replicated zone, without its witnesses. A build without zones has none.
     fn zone_members(&self, _zone: ZoneIndex) -> Vec<ZoneMember> {
         Vec::new()
     }
@@ -80,50 +70,15 @@ pub trait Host: Send + Sync {
         Ok(None)
     }
     /// The paths in the content of a git index, or `None` if it does not tell them all.
-    fn tracked_paths(&self, _index: &[u8]) -> Option<Vec<Vec<u8>>> {
-        None
-    }
-    /// Reverts to a snapshot what only one party has changed since. `changes` returns that party's changes and those of
-    /// all others, and `reason` goes into the journal. Returns `None` if the snapshot is gone.
-    fn undo(
-        &self,
-        snapshot: (ZoneIndex, &str),
-        reason: &str,
-        dry_run: bool,
-        changes: &dyn Fn() -> Result<(Touched, Touched)>,
-    ) -> Result<Option<Undone>>;
+    fn tracked_paths(&self, index: &[u8]) -> Option<Vec<Vec<u8>>>;
     /// Has a zone keep the version of each file below a run's snapshot when it changes hands.
-    fn keep_versions(&self, _zone: ZoneIndex, _snapshot: &str) -> Result<()> {
-        Err(refused!(Unsupported, "this host keeps no versions"))
-    }
+    fn keep_versions(&self, zone: ZoneIndex, snapshot: &str) -> Result<()>;
     /// Keeps a run's snapshot, if it still exists, until this time in seconds since 1970.
-    fn renew_snapshot(&self, _zone: ZoneIndex, _snapshot: &str, _expires_sec: i64) -> Result<()> {
-        Err(refused!(Unsupported, "this host renews no snapshots"))
-    }
-    /// Undoes a run in one zone, or a part of it. Returns `None` if its snapshot is gone.
-    fn undo_run(&self, request: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
-        if request.paths.is_some() && !request.is_remainder {
-            return Err(refused!(Unsupported, "this host can undo only whole runs"));
-        }
-        let undone = self.undo((request.zone, request.snapshot), request.reason, request.dry_run, request.changes)?;
-        Ok(undone.map(|undone| {
-            let reverted = |path: &PathBuf| UndoChange { path: path.clone(), action: UndoAction::Reverted };
-            RunUndone { changes: undone.restored.iter().map(reverted).collect(), notes: Vec::new(), undone }
-        }))
-    }
-    /// Undoes a part of a run, and where that conflicts with the changes of others, takes what the run found.
-    fn force_undo_run(&self, _request: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
-        Err(refused!(Unsupported, "this host cannot force an undo"))
-    }
+    fn renew_snapshot(&self, zone: ZoneIndex, snapshot: &str, expires_sec: i64) -> Result<()>;
+    /// Reverts what only the run has changed in one zone, or a part of that. Returns `None` if its snapshot is gone.
+    fn undo_run(&self, request: &RunUndoRequest<'_>) -> Result<Option<Undone>>;
     /// Takes back a part of a run in one zone. `pick` gets paths from the zone's root.
-    fn revert(
-        &self,
-        _request: &RunUndoRequest<'_>,
-        _part: &Revert<'_>,
-        _pick: Option<PickText<'_>>,
-    ) -> Result<RunUndone> {
-        Err(refused!(Unsupported, "this host cannot undo a step"))
-    }
+    fn revert(&self, request: &RunUndoRequest<'_>, part: &Revert<'_>, pick: Option<PickText<'_>>) -> Result<Undone>;
 
     /// Creates a branch of a directory, or of one of its snapshots.
     fn create_branch(&self, dir: FileId, name: &str, snapshot: Option<&str>) -> Result<()>;
@@ -134,23 +89,16 @@ pub trait Host: Send + Sync {
     /// Opens a branch.
     fn open_branch(&self, name: &str) -> Result<OpenedBranch>;
     /// Makes the unsent changes of a branch's absent clients fail. The branch does that by itself at another's change.
-    fn fence_clients(&self, branch: &str) -> Result<()> {
-        let _ = branch;
-        Ok(())
-    }
+    fn fence_clients(&self, branch: &str) -> Result<()>;
     /// The directory that a branch was made of. Unlike opening the branch, this recalls no delegation.
-    fn branch_directory(&self, name: &str) -> Result<FileId> {
-        self.open_branch(name).map(|branch| branch.home)
-    }
+    fn branch_directory(&self, name: &str) -> Result<FileId>;
     /// The name of the branch at an index, and the path of the directory that it was made of, in its zone.
     fn describe_branch(&self, index: ZoneIndex) -> Option<(String, PathBuf)>;
 
     /// Sets what approves merges.
     fn guard_merges(&self, guard: Weak<dyn MergeGuard>);
-    /// Sets what keeps the grants of replaced files. A host that replaces no files needs none.
-    fn keep_grants(&self, keeper: Weak<dyn crate::GrantKeeper>) {
-        let _ = keeper;
-    }
+    /// Sets what keeps the grants of replaced files.
+    fn keep_grants(&self, keeper: Weak<dyn crate::GrantKeeper>);
     /// Durably merges the whole branch of a job, given by its number, and marks the attempt as merged in the same change.
     /// `may_continue` can end the wait for its hooks.
     fn merge_job(
@@ -219,6 +167,8 @@ pub struct RunUndoRequest<'a> {
     pub reason: &'a str,
     /// Only report what would happen.
     pub dry_run: bool,
+    /// Where a change conflicts with those of others, take what the run found.
+    pub force: bool,
     /// The paths to undo, from the zone's root. `None` for all.
     pub paths: Option<&'a [PathBuf]>,
     /// Whether they are what an earlier undo of the run has left.
@@ -231,17 +181,8 @@ pub struct RunUndoRequest<'a> {
     pub read_log: Option<ReadLog<'a>>,
 }
 
-/// The result of [`Host::undo_run`].
-pub struct RunUndone {
-    /// The paths that were reverted and kept.
-    pub undone: Undone,
-    /// What happened to each.
-    pub changes: Vec<UndoChange>,
-    /// What else the user should know.
-    pub notes: Vec<UndoNote>,
-}
-
-/// The result of [`Host::undo`], with paths from the zone's root.
+/// The result of [`Host::undo_run`], with paths from the zone's root.
+#[derive(Default)]
 pub struct Undone {
     /// What was reverted.
     pub restored: Vec<PathBuf>,
@@ -251,6 +192,10 @@ pub struct Undone {
     pub successors: Vec<(Ino, Ino)>,
     /// The snapshot of the state before, if anything changed.
     pub snapshot: Option<String>,
+    /// What happened to each path.
+    pub changes: Vec<UndoChange>,
+    /// What else the user should know.
+    pub notes: Vec<UndoNote>,
 }
 
 /// Translates between the paths that a caller sees and paths from the volume's root.

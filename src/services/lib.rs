@@ -102,7 +102,7 @@ pub use {
     event_log::closes::WriterProbe,
     front_end::{DelegatedRights, WorkspaceCloser, WorkspaceSource, WorkspaceView, WriteRights},
     hooks::Restored,
-    host::{Host, Merged, MountMap, OpenedBranch, PatchRequest, RunUndoRequest, RunUndone, Undone},
+    host::{Host, Merged, MountMap, OpenedBranch, PatchRequest, RunUndoRequest, Undone},
     manager::Services,
     namespaces::{
         Edit, EditKind, EntryName, RunStart, SavedView, ShownName, StartedRun, View, ViewNames, ViewRights, ViewState,

@@ -13,7 +13,7 @@ use crate::api::{Cause, RawPath, UndoInfo};
 use crate::db::{Sql, to_json};
 use crate::error::{Error, Result, refused};
 use crate::event_log::{self, LoggedRun};
-use crate::host::{MountMap, RunUndoRequest, RunUndone, join};
+use crate::host::{MountMap, RunUndoRequest, Undone, join};
 use crate::principal::{Principal, checked_name};
 use crate::rebac::restored;
 use crate::steps::{Revert, TextChange};
@@ -236,6 +236,7 @@ impl Undo<'_> {
             snapshot,
             reason: &event_log::undo_detail(self.name, run.generation),
             dry_run: self.dry_run,
+            force: self.force,
             paths: paths.as_deref(),
             finished: &checkpoint.finished.iter().map(|path| path.0.clone()).collect::<Vec<_>>(),
             is_remainder: checkpoint.remaining.is_some() && !self.force,
@@ -246,12 +247,11 @@ impl Undo<'_> {
             read_log: if checkpoint.keeps_versions { Some(&read_log) } else { None },
         };
         let journal_end = if is_live && !self.dry_run { log.committed_end(zone)? } else { 0 };
-        let done = if self.force { host.force_undo_run(&request)? } else { host.undo_run(&request)? };
-        let Some(done) = done else {
+        let Some(done) = host.undo_run(&request)? else {
             self.note(format!("snapshot {snapshot} is gone, so its run cannot be undone"));
             return Ok(Outcome::Expired);
         };
-        self.move_grants(checkpoint, &done.undone.successors);
+        self.move_grants(checkpoint, &done.successors);
         if log.has_offline_changes(&checkpoint.dir.zone, run.after_event, &self.family)? {
             self.note(format!(
                 "what agent {} changed in {} while that zone was offline is not undone: `nexus-fuse log` lists it, and \
@@ -260,7 +260,7 @@ impl Undo<'_> {
                 self.mounts.text(&root)
             ));
         }
-        let is_whole = done.undone.kept.is_empty();
+        let is_whole = done.kept.is_empty();
         if !is_whole {
             self.note(format!("snapshot {snapshot} has the state before the run"));
         }
@@ -269,11 +269,11 @@ impl Undo<'_> {
         }
         if self.paths.is_none() && is_live {
             checkpoint.undone_before = journal_end;
-        } else if self.paths.is_none() && done.undone.kept.len() <= MAX_REPORTED {
-            checkpoint.remaining = Some(done.undone.kept.iter().cloned().map(RawPath).collect());
+        } else if self.paths.is_none() && done.kept.len() <= MAX_REPORTED {
+            checkpoint.remaining = Some(done.kept.iter().cloned().map(RawPath).collect());
         }
         let has = |paths: &[PathBuf], named: &PathBuf| paths.iter().any(|path| path.starts_with(named));
-        let is_finished = |named: &PathBuf| has(&done.undone.restored, named) && !has(&done.undone.kept, named);
+        let is_finished = |named: &PathBuf| has(&done.restored, named) && !has(&done.kept, named);
         checkpoint.finished.extend(named.filter(|_| !is_live).into_iter().flatten().filter(is_finished).map(RawPath));
         self.record(done, &root);
         Ok(if is_whole && self.paths.is_none() && !is_live { Outcome::Undone } else { Outcome::Partial })
@@ -317,6 +317,7 @@ impl Undo<'_> {
             snapshot: &checkpoint.snapshot,
             reason: &(event_log::undo_detail(self.name, run.generation) + suffix),
             dry_run: self.dry_run,
+            force: self.force,
             paths: paths.as_deref(),
             finished: &[],
             is_remainder: false,
@@ -328,7 +329,7 @@ impl Undo<'_> {
             move |change: TextChange<'_>| (picker.text)(TextChange { path: &show(change.path), ..change })
         });
         let done = host.revert(&request, part, pick.as_ref().map(|pick| pick as _))?;
-        self.move_grants(checkpoint, &done.undone.successors);
+        self.move_grants(checkpoint, &done.successors);
         if log.has_offline_changes(&checkpoint.dir.zone, part.after_event, run.family)? {
             self.note(format!(
                 "what was changed in {} while that zone was offline is not undone",
@@ -352,17 +353,17 @@ impl Undo<'_> {
     }
 
     /// Adds the result of a run in the zone at `root` to the report.
-    fn record(&mut self, done: RunUndone, root: &Path) {
+    fn record(&mut self, done: Undone, root: &Path) {
         let place = |path: &Path| join(root, path.as_os_str().as_encoded_bytes());
-        self.restored.extend(done.undone.restored.iter().map(|path| place(path)));
+        self.restored.extend(done.restored.iter().map(|path| place(path)));
         // A file that is as it was before this run has nothing of a later one either.
         for change in
             done.changes.iter().filter(|change| matches!(change.action, UndoAction::Reverted | UndoAction::Removed))
         {
             self.kept.remove(&place(&change.path));
         }
-        self.kept.extend(done.undone.kept.iter().map(|path| place(path)));
-        self.info.snapshots.extend(done.undone.snapshot);
+        self.kept.extend(done.kept.iter().map(|path| place(path)));
+        self.info.snapshots.extend(done.snapshot);
         let show = |path: &Path| self.mounts.show(&place(path)).0;
         let shown = done.changes.into_iter().map(|UndoChange { path, action }| {
             let action =

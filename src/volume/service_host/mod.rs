@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use nexus_errors::error;
 use nexus_history::{
-    MergeOptions, MergeOrigin, PathFilter, RevertOptions, RunDetails, Selector, SnapshotManager, Touched, UndoReport,
+    MergeOptions, MergeOrigin, PathFilter, RevertOptions, RunDetails, Selector, SnapshotManager, UndoReport,
     UndoRequest,
 };
 use nexus_kernel::command::HistoryOp;
@@ -23,8 +23,8 @@ use nexus_kernel::util::state_file;
 use nexus_kernel::{Clock, FileId, Ino, NexusFs, ZoneIndex};
 use nexus_services::steps::{PickText, Revert};
 use nexus_services::{
-    Error, Host, LoggedChange, MergeGuard, Merged, OpenedBranch, PatchRequest, Result, RunUndoRequest, RunUndone,
-    ServiceRegistry, Services, Undone,
+    Error, Host, LoggedChange, MergeGuard, Merged, OpenedBranch, PatchRequest, Result, RunUndoRequest, ServiceRegistry,
+    Services, Undone,
 };
 
 use super::atomic_file::{create_private_dir, write_atomically};
@@ -176,27 +176,6 @@ impl Host for VolumeHost {
         nexus_history::tracked_paths(index)
     }
 
-    fn undo(
-        &self,
-        (zone, name): (ZoneIndex, &str),
-        reason: &str,
-        dry_run: bool,
-        changes: &dyn Fn() -> Result<(Touched, Touched)>,
-    ) -> Result<Option<Undone>> {
-        let request = RunUndoRequest {
-            zone,
-            snapshot: name,
-            reason,
-            dry_run,
-            paths: None,
-            is_remainder: false,
-            finished: &[],
-            changes,
-            read_log: None,
-        };
-        Ok(self.undo_run(&request)?.map(|done| done.undone))
-    }
-
     fn keep_versions(&self, zone: ZoneIndex, snapshot: &str) -> Result<()> {
         self.snapshots.keep_versions(&selector(zone, snapshot)).map_err(refused)
     }
@@ -205,15 +184,17 @@ impl Host for VolumeHost {
         self.snapshots.renew(zone, snapshot, nexus_kernel::Timestamp { sec: expires_sec, nsec: 0 }).map_err(refused)
     }
 
-    fn undo_run(&self, run: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
-        undo_run(&self.snapshots, run, false)
+    fn undo_run(&self, run: &RunUndoRequest<'_>) -> Result<Option<Undone>> {
+        let snapshots = self.snapshots.list(false).map_err(refused)?;
+        if !snapshots.iter().any(|one| one.name == run.snapshot && one.place.zone == run.zone) {
+            return Ok(None);
+        }
+        let undo = if run.force { SnapshotManager::force_undo_run } else { SnapshotManager::undo_run };
+        let snapshot = selector(run.zone, run.snapshot);
+        with_request(run, &snapshot, |request, details| undo(&self.snapshots, request, details)).map(Some)
     }
 
-    fn force_undo_run(&self, run: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
-        undo_run(&self.snapshots, run, true)
-    }
-
-    fn revert(&self, run: &RunUndoRequest<'_>, part: &Revert<'_>, pick: Option<PickText<'_>>) -> Result<RunUndone> {
+    fn revert(&self, run: &RunUndoRequest<'_>, part: &Revert<'_>, pick: Option<PickText<'_>>) -> Result<Undone> {
         let all = self.snapshots.list(false).map_err(refused)?;
         let in_zone = |names: &[String]| {
             let found = all.iter().find(|one| one.place.zone == run.zone && names.contains(&one.name));
@@ -226,9 +207,7 @@ impl Host for VolumeHost {
         };
         let Some(from) = in_zone(part.from) else {
             // A checkpoint loses its snapshot at the end of the run if nothing has changed after it.
-            let undone = Undone { restored: Vec::new(), kept: Vec::new(), successors: Vec::new(), snapshot: None };
-            let nothing = RunUndone { undone, changes: Vec::new(), notes: Vec::new() };
-            return if (run.changes)()?.0.inodes.is_empty() { Ok(nothing) } else { Err(gone()) };
+            return if (run.changes)()?.0.inodes.is_empty() { Ok(Undone::default()) } else { Err(gone()) };
         };
         let to = part.to.map(|names| in_zone(names).ok_or_else(gone)).transpose()?;
         let options = RevertOptions { to: to.as_ref(), pick };
@@ -301,21 +280,12 @@ impl Host for VolumeHost {
     }
 }
 
-fn undo_run(manager: &SnapshotManager, run: &RunUndoRequest<'_>, force: bool) -> Result<Option<RunUndone>> {
-    let snapshots = manager.list(false).map_err(refused)?;
-    if !snapshots.iter().any(|one| one.name == run.snapshot && one.place.zone == run.zone) {
-        return Ok(None);
-    }
-    let undo = if force { SnapshotManager::force_undo_run } else { SnapshotManager::undo_run };
-    with_request(run, &selector(run.zone, run.snapshot), |request, details| undo(manager, request, details)).map(Some)
-}
-
 /// Translates the request and the report of an undo that starts at `snapshot`.
 fn with_request(
     run: &RunUndoRequest<'_>,
     snapshot: &Selector,
     undo: impl FnOnce(&UndoRequest<'_>, RunDetails<'_>) -> crate::error::Result<UndoReport>,
-) -> Result<RunUndone> {
+) -> Result<Undone> {
     let request = UndoRequest {
         snapshot,
         reason: run.reason.to_owned(),
@@ -333,8 +303,7 @@ fn with_request(
         finished: run.finished,
         read_log: read_log.as_ref().map(|read_log| read_log as _),
     };
-    let report = undo(&request, details).map_err(refused)?;
-    let undone =
-        Undone { restored: report.restored, kept: report.kept, successors: report.successors, snapshot: report.undo };
-    Ok(RunUndone { undone, changes: report.changes, notes: report.notes })
+    let UndoReport { restored, kept, successors, undo: snapshot, changes, notes, .. } =
+        undo(&request, details).map_err(refused)?;
+    Ok(Undone { restored, kept, successors, snapshot, changes, notes })
 }
