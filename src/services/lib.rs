@@ -100,7 +100,7 @@ pub use {
     auth::{Credential, Login, is_branch_token},
     error::{Error, Result},
     event_log::closes::WriterProbe,
-    front_end::{DelegatedRights, WorkspaceCloser, WorkspaceSource, WorkspaceView, WriteRights},
+    front_end::{DelegatedRights, UndoExtent, WorkspaceCloser, WorkspaceSource, WorkspaceView, WriteRights},
     hooks::Restored,
     host::{Host, Merged, MountMap, OpenedBranch, PatchRequest, RunUndoRequest, Undone},
     manager::Services,

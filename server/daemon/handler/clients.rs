@@ -278,13 +278,14 @@ impl Client {
     ) -> nexus_services::Result<Client> {
         let services = handler.volume().service_manager();
         let login = match &origin {
-            Origin::Remote { token, source } => Some(services.log_in_with_any_token(token, source)?),
+            Origin::Remote { token, source } => Some(services.log_in(Some(Credential::Token(token)), None, source)?),
             Origin::Local { uid, token, principal } => {
                 let credential = match token {
                     Some(token) => Some(Credential::Token(token)),
                     None => (!Peer { uid: *uid, token: None }.is_owner()).then_some(Credential::Uid(*uid)),
                 };
-                let log_in = || services.log_in(credential, principal.as_deref(), &format!("uid {uid}"));
+                let log_in =
+                    || services.log_in(credential, principal.as_deref(), &format!("uid {uid}"))?.refuse_branch_token();
                 (credential.is_some() || principal.is_some()).then(log_in).transpose()?
             }
         };

@@ -100,7 +100,7 @@ impl Opening<'_> {
             }
         }
         let mounts = own_mounts(&*self.server.served().mounts);
-        let opened = services.open_workspace_with(self.caller, source, &confinement.scope, mounts);
+        let opened = services.open_workspace(self.caller, source, &confinement.scope, mounts);
         let (mut opened, warnings) = opened.map_err(explain_service)?;
         opened.view = opened.view.with_quota(confinement.quota_bytes);
         let (workspace, id) = match source {

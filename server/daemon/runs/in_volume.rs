@@ -17,7 +17,7 @@ use nexus_kernel::model::FileKind;
 use nexus_kernel::util::cold::ColdSort;
 use nexus_services::api::{Action, UndoInfo};
 use nexus_services::steps::Revert;
-use nexus_services::{RunPoint, Services};
+use nexus_services::{RunPoint, UndoExtent};
 
 use super::history::{LostWork, Reader, Redo, RunHistory, UndoOptions, Version, version_status};
 use super::steps::log::{Extent, StepLog, UndoTrace};
@@ -80,8 +80,8 @@ impl VolumeHistory<'_> {
         let paths: Vec<_> = paths.iter().filter_map(|path| path.absolute.clone()).collect();
         let services = context.served.volume.service_manager();
         if options.checkpoint().is_some() {
-            let undo = if force { Services::force_undo_from } else { Services::undo_from };
-            return Ok(undo(services, context.caller, point, &paths, dry_run, context.mounts)?);
+            let extent = if force { UndoExtent::Forced } else { UndoExtent::All };
+            return Ok(services.undo_from(context.caller, point, extent, &paths, dry_run, context.mounts)?);
         }
         let log = StepLog::read(&context.runs.ledger, run)?;
         let extent = options.extent(&log)?;
@@ -97,7 +97,7 @@ impl VolumeHistory<'_> {
             force,
             picker,
         };
-        Ok(services.revert(context.caller, point, part, &paths, dry_run, context.mounts)?)
+        Ok(services.undo_from(context.caller, point, UndoExtent::Part(part), &paths, dry_run, context.mounts)?)
     }
 }
 
@@ -148,7 +148,14 @@ impl RunHistory for VolumeHistory<'_> {
         };
         let before = BeforeUndo::read(context, run)?;
         let services = context.served.volume.service_manager();
-        let mut info = services.revert(context.caller, self.point(0), part, &[], redo.dry_run, context.mounts)?;
+        let mut info = services.undo_from(
+            context.caller,
+            self.point(0),
+            UndoExtent::Part(part),
+            &[],
+            redo.dry_run,
+            context.mounts,
+        )?;
         before.complete(context, run, &mut info, trace);
         Ok(info)
     }

@@ -103,6 +103,11 @@ impl Login {
         if let Proof::Token(token) = &self.proof { super::tokens::branch_of(token) } else { None }
     }
 
+    /// Fails if the client's token is limited to a branch.
+    pub fn refuse_branch_token(self) -> Result<Login> {
+        super::refuse_branch_token(self.branch()).map(|()| self)
+    }
+
     fn identify(&self) -> Result<Identified> {
         let admission = match &self.proof {
             Proof::Owner => None,

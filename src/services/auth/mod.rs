@@ -32,7 +32,7 @@ use crate::registry::{Context, Metric, Service};
 pub use groups::require_group;
 pub use login::Login;
 pub use tokens::is_branch_token;
-pub(crate) use tokens::refuse_branch_token;
+use tokens::refuse_branch_token;
 
 /// What a caller presents.
 #[derive(Clone, Copy)]

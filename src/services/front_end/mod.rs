@@ -13,7 +13,7 @@ use nexus_kernel::vfs::Layer;
 use nexus_kernel::{FileId, Ino};
 
 use crate::api::{Action, EventPage, HostUser, LogFilter};
-use crate::auth::{Auth, Credential, Login, refuse_branch_token};
+use crate::auth::{Auth, Credential, Login};
 use crate::error::{Error, Result};
 use crate::event_bus::Topic;
 use crate::event_log::AuditLog;
@@ -25,6 +25,7 @@ use crate::parts::Call;
 use crate::principal::Caller;
 use crate::tasks::Runner;
 
+pub use runs::UndoExtent;
 pub use workspaces::{DelegatedRights, WorkspaceCloser, WorkspaceSource, WorkspaceView, WriteRights};
 
 impl Services {
@@ -40,6 +41,8 @@ impl Services {
 
     /// Admits a client: the holder of `credential`, or without one the volume's owner. An admin may act as another
     /// principal. `source`, such as an IP address, is what failed attempts are logged by.
+    ///
+    /// A token may be a branch's. Keep the client to [`Login::branch`], or else call [`Login::refuse_branch_token`].
     pub fn log_in(&self, credential: Option<Credential<'_>>, acts_as: Option<&str>, source: &str) -> Result<Login> {
         match credential {
             None => self.load_for_clients()?,
@@ -52,13 +55,6 @@ impl Services {
             // Resolving a name tells whether it exists, so the credential comes first.
             Some(name) => log_in(None).and_then(|_| log_in(Some(self.parts.principal(name)?))),
         }
-        .and_then(|login| refuse_branch_token(login.branch()).map(|()| login))
-    }
-
-    /// Admits the holder of a token, which may be a branch's. The caller must then keep it to [`Login::branch`].
-    pub fn log_in_with_any_token(&self, token: &str, source: &str) -> Result<Login> {
-        self.require_auth()?;
-        Login::new(self.auth.clone(), self.registry.watch(Auth::NAME), Some(Credential::Token(token)), None, source)
     }
 
     /// Returns a number that changes whenever anybody's rights may have changed.

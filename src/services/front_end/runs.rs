@@ -13,6 +13,17 @@ use crate::parts::Call;
 use crate::principal::{Caller, Principal};
 use crate::steps::Revert;
 
+/// What [`Services::undo_from`] takes back.
+#[derive(Clone, Copy)]
+pub enum UndoExtent<'a> {
+    /// All that does not conflict with the changes of others.
+    All,
+    /// Only the named paths, also where others have changed them too.
+    Forced,
+    /// A step or some hunks of the run that began at the point.
+    Part(Revert<'a>),
+}
+
 impl Services {
     /// Starts a run. Below admin, it must be of one of the caller's agents, and in the volume's live files.
     pub fn begin_run(&self, caller: &Caller, start: &RunStart<'_>, mounts: &MountMap) -> Result<StartedRun> {
@@ -41,67 +52,19 @@ impl Services {
         &self,
         caller: &Caller,
         point: RunPoint<'_>,
+        extent: UndoExtent<'_>,
         paths: &[RawPath],
         dry_run: bool,
         mounts: &MountMap,
     ) -> Result<UndoInfo> {
         self.load(Namespaces::NAME)?;
-        let paths = Some(paths).filter(|paths| !paths.is_empty());
-        let options = UndoOptions {
-            agent: point.agent,
-            last: false,
-            point: Some(point),
-            dry_run,
-            force: false,
-            paths,
-            part: None,
+        let named = Some(paths).filter(|paths| !paths.is_empty());
+        let (force, part, paths) = match extent {
+            UndoExtent::All => (false, None, named),
+            UndoExtent::Forced => (true, None, Some(paths)),
+            UndoExtent::Part(part) => (part.force, Some(part), named),
         };
-        self.parts.agents.undo(&options, &|dir| self.require_subtree(caller, dir, Action::Write), mounts)
-    }
-
-    /// Undoes some paths as [`Services::undo_from`] does, and takes what the run found where others have changed them too.
-    pub fn force_undo_from(
-        &self,
-        caller: &Caller,
-        point: RunPoint<'_>,
-        paths: &[RawPath],
-        dry_run: bool,
-        mounts: &MountMap,
-    ) -> Result<UndoInfo> {
-        self.load(Namespaces::NAME)?;
-        let options = UndoOptions {
-            agent: point.agent,
-            last: false,
-            point: Some(point),
-            dry_run,
-            force: true,
-            paths: Some(paths),
-            part: None,
-        };
-        self.parts.agents.undo(&options, &|dir| self.require_subtree(caller, dir, Action::Write), mounts)
-    }
-
-    /// Takes back a step or some hunks of the run that began at `start`, under the conditions of [`Services::undo_from`].
-    pub fn revert(
-        &self,
-        caller: &Caller,
-        start: RunPoint<'_>,
-        part: Revert<'_>,
-        paths: &[RawPath],
-        dry_run: bool,
-        mounts: &MountMap,
-    ) -> Result<UndoInfo> {
-        self.load(Namespaces::NAME)?;
-        let paths = Some(paths).filter(|paths| !paths.is_empty());
-        let options = UndoOptions {
-            agent: start.agent,
-            last: false,
-            point: Some(start),
-            dry_run,
-            force: part.force,
-            paths,
-            part: Some(part),
-        };
+        let options = UndoOptions { agent: point.agent, last: false, point: Some(point), dry_run, force, paths, part };
         self.parts.agents.undo(&options, &|dir| self.require_subtree(caller, dir, Action::Write), mounts)
     }
 

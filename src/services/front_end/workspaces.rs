@@ -131,13 +131,9 @@ impl WriteRights {
 }
 
 impl Services {
-    /// Opens the caller's view of a branch or snapshot. `scope` narrows it, and its paths start at their top.
-    pub fn open_workspace(&self, caller: &Caller, source: WorkspaceSource<'_>, scope: &Scope) -> Result<WorkspaceView> {
-        Ok(self.open_workspace_with(caller, source, scope, MountMap::new([]))?.0)
-    }
-
-    /// Opens a workspace on a server that has mounts of its own. If `scope` holds changes, it also returns the warnings about it.
-    pub fn open_workspace_with(
+    /// Opens the caller's view of a branch or snapshot. `scope` narrows it, and its paths start at their top. If it
+    /// holds changes, the warnings about it are returned too. `own_mounts` are those of the server.
+    pub fn open_workspace(
         &self,
         caller: &Caller,
         source: WorkspaceSource<'_>,
