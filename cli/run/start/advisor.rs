@@ -108,6 +108,9 @@ impl Advisor {
     }
 
     pub fn add_connection(&mut self, connection: &Connection) {
+        if connection.is_request() {
+            return;
+        }
         let target = connection.target();
         let Some(reason) = connection.denied.as_deref().or(hosts::failure(connection)) else {
             self.status.connections.remove(&target);

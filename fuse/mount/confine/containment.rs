@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use nexus_sandbox::{Limits, Monitor, Sandbox, relay};
-use nexus_services::api::{Connection, Containment, NetworkRules};
+use nexus_services::api::{Connection, Containment, NetworkRules, SentRequest};
 
 /// Applies all of them: the lowest of each limit counts, and a host must be allowed by each that has network rules.
 pub fn contain(sandbox: &mut Sandbox, all: &[Containment]) {
@@ -31,11 +31,12 @@ pub fn take_connections(monitor: &Monitor) -> Vec<Connection> {
         received_bytes,
         denied,
         failed,
+        request: None,
     };
     let Some(relay) = monitor.relay() else { return Vec::new() };
     let mut all = Vec::new();
     for relay::SentRequest { method, host, path, secrets } in relay.take_requests() {
-        all.push(Connection::of_request(&method, &format!("https://{host}{path}"), &secrets));
+        all.push(Connection { host, request: Some(SentRequest { method, path, secrets }), ..Connection::default() });
     }
     all.extend(relay.take_events().into_iter().map(for_log));
     all

@@ -44,8 +44,10 @@ pub struct NetworkRules {
     pub publish: Vec<u16>,
 }
 
-/// A connection that has ended, or an attempt that was refused. As text, it is the detail of its event.
+/// A connection that has ended, an attempt that was refused, or a request to a host with a secret. As text, it is the
+/// detail of its event.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Connection {
     /// A name or address.
     pub host: String,
@@ -59,6 +61,20 @@ pub struct Connection {
     pub denied: Option<String>,
     /// Why it failed although it was allowed.
     pub failed: Option<String>,
+    /// With a request, only `host` is set besides, and that may include a port.
+    #[serde(skip)]
+    pub request: Option<SentRequest>,
+}
+
+/// An HTTPS request that was forwarded to a host with a secret.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SentRequest {
+    /// Such as `GET`.
+    pub method: String,
+    /// Without the query.
+    pub path: String,
+    /// The names of the secrets that it has used.
+    pub secrets: Vec<String>,
 }
 
 impl Connection {

@@ -18,7 +18,7 @@ pub mod triggers;
 mod types;
 
 pub use crate::encoding::DecodedScope;
-pub use containment::{Connection, Containment, NetworkRules};
+pub use containment::{Connection, Containment, NetworkRules, SentRequest};
 pub use facts::{Cause, EventFacts};
 pub use holding::{Holding, Redaction, RuleRole};
 pub use members::{MemberQuery, Occasion};

@@ -1,17 +1,19 @@
 //! A [`Connection`] as the detail of its event.
 //!
 //! The detail reads like English, but it is a format, and its words never change. The fields have no other place: the
-//! journal and the hash chain encode a fixed list of columns, and older daemons and commands select and decode this text.
+//! journal and the hash chain encode a fixed list of columns, and queries select events by this text.
 
 use std::fmt;
 
 use sea_query::{Expr, ExprTrait};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::api::{Connection, Event};
+use crate::api::{Connection, Event, SentRequest};
 use crate::db::column;
 
 /// The reason that the relay gives if no rule names the destination.
 const NO_RULE: &str = "not allowed";
+const NO_SECRET: &str = "no secret";
 
 /// The condition that selects the stored events of denied connections.
 pub fn is_denied_connection() -> Expr {
@@ -35,15 +37,9 @@ impl Connection {
     /// The operation of a request to a host with a secret.
     pub const REQUEST_OP: &str = "request";
 
-    /// A request to a host with a secret. Released reports carry only connections, so it travels as one whose `host` is
-    /// the event's detail. No real host has a space.
-    pub fn of_request(method: &str, url: &str, secrets: &[String]) -> Connection {
-        let secrets = if secrets.is_empty() { "no secret".to_owned() } else { secrets.join(" and ") };
-        Connection { host: format!("{method} {url} with {secrets}"), ..Connection::default() }
-    }
-
+    /// Whether it is a request to a host with a secret.
     pub fn is_request(&self) -> bool {
-        self.host.contains(" https://")
+        self.request.is_some()
     }
 
     /// The operation of its event.
@@ -79,15 +75,44 @@ impl Connection {
         }
         Some(connection)
     }
+
+    /// Reads the detail of a request.
+    fn parse_request(detail: &str) -> Option<Connection> {
+        let (method, rest) = detail.split_once(" https://")?;
+        let (url, names) = rest.rsplit_once(" with ")?;
+        let (host, path) = url.split_at(url.find('/').unwrap_or(url.len()));
+        let secrets = if names == NO_SECRET { Vec::new() } else { names.split(" and ").map(String::from).collect() };
+        let request = SentRequest { method: method.into(), path: path.into(), secrets };
+        Some(Connection { host: host.into(), request: Some(request), ..Connection::default() })
+    }
 }
 
 impl fmt::Display for Connection {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(SentRequest { method, path, secrets }) = &self.request {
+            let secrets = if secrets.is_empty() { NO_SECRET.to_owned() } else { secrets.join(" and ") };
+            return write!(out, "{method} https://{}{path} with {secrets}", self.host);
+        }
         match (&self.denied, &self.failed) {
             (Some(why), _) => write!(out, "{}{}, {why}", Connection::DENIED, self.target()),
             (_, Some(why)) => write!(out, "failed {}, {why}", self.target()),
-            _ if self.is_request() => out.write_str(&self.host),
             _ => write!(out, "to {}, {} bytes sent, {} received", self.target(), self.sent_bytes, self.received_bytes),
         }
+    }
+}
+
+/// Release 0.5.0 sends and expects a request as a connection whose `host` is the detail. No real host has a space.
+impl Serialize for Connection {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        let host = if self.is_request() { self.to_string() } else { self.host.clone() };
+        Connection::serialize(&Connection { host, ..self.clone() }, out)
+    }
+}
+
+impl<'de> Deserialize<'de> for Connection {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Connection, D::Error> {
+        let sent = Connection::deserialize(input)?;
+        let is_refusal = sent.denied.is_some() || sent.failed.is_some();
+        Ok(if is_refusal { sent } else { Connection::parse_request(&sent.host).unwrap_or(sent) })
     }
 }

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::DecodedScope;
 use crate::agents::Limits;
-use crate::api::{Connection, Containment, Event, Launch, NetworkRules, RawPath, Scope};
+use crate::api::{Connection, Containment, Event, Launch, NetworkRules, RawPath, Scope, SentRequest};
 use crate::namespaces::Rules;
 
 const GIT: &str = "{protect-git";
@@ -118,6 +118,30 @@ fn released_connections_are_decoded_and_encoded_again() {
         assert_eq!(event("connect", detail).connection(), Some(connection));
         assert_eq!(event("symlink", detail).connection(), None);
     }
+}
+
+#[test]
+fn a_request_travels_and_is_logged_as_one_sentence() {
+    for (detail, path, secrets) in [
+        ("GET https://a.example:8443/v1/models with KEY and OTHER", "/v1/models", vec!["KEY".into(), "OTHER".into()]),
+        ("GET https://a.example:8443/ with no secret", "/", Vec::new()),
+    ] {
+        let request = Some(SentRequest { method: "GET".into(), path: path.into(), secrets });
+        let connection = Connection { host: "a.example:8443".into(), request, ..Connection::default() };
+        let sent = json!({
+            "host": detail, "port": null, "sent_bytes": 0, "received_bytes": 0, "denied": null, "failed": null,
+        });
+        assert_eq!((connection.op(), connection.to_string().as_str()), ("request", detail));
+        assert_eq!(json!(connection), sent);
+        assert_eq!(serde_json::from_value::<Connection>(sent).unwrap(), connection);
+    }
+}
+
+#[test]
+fn a_denied_name_cannot_pass_for_a_request() {
+    let host = "GET https://a.example/ with KEY".into();
+    let denied = Connection { host, denied: Some("not allowed".into()), ..Connection::default() };
+    assert_eq!(serde_json::from_value::<Connection>(json!(denied)).unwrap(), denied);
 }
 
 #[test]
