@@ -264,7 +264,7 @@ impl Agents {
         let warning = |path: PathBuf| {
             format!(
                 "if the command overwrites or deletes what others write in {} from now on, undo cannot bring that back: \
-                 that needs release 0.2.0 on every member of the zone, and fewer than 8,192 snapshots",
+                 that needs fewer than 8,192 snapshots in the zone",
                 mounts.text(&path)
             )
         };

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 /// What a command may reach on the network, and how much of the machine it may use. `None` sets no limit.
 ///
 /// It travels as an entry of [`Scope::read_only`](super::Scope::read_only) and of
-/// [`Launch::argv`](super::Launch::argv). That is no valid pattern and no program, so the releases of 0.1.0 refuse to
-/// grant or run anything under it.
+/// [`Launch::argv`](super::Launch::argv). That is no valid pattern and no program, so a node that does not know it refuses
+/// to grant or run anything under it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]

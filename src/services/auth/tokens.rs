@@ -1,8 +1,8 @@
 //! API tokens. One is `nxs_ID_SECRET`, and only the SHA-256 hash of the whole is stored. It may be followed by a dot
 //! and the pin of the server's key, which only clients use.
 //!
-//! A branch's token is `nxs_ID_SECRET_BRANCH`, with the id of that branch. Its hash is made differently, so that a server
-//! of release 0.1.0 with the same record store does not take it for an ordinary one.
+//! A branch's token is `nxs_ID_SECRET_BRANCH`, with the id of that branch. Its hash is made differently, so that no server
+//! with the same record store takes it for an ordinary one, even if it knows nothing of branches' tokens.
 
 use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;

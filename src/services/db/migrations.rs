@@ -34,7 +34,7 @@ pub(super) fn run(sql: &mut Sql<'_>) -> Result<()> {
         MIGRATIONS.iter().skip(version as usize).try_for_each(|migrate| migrate(sql))?;
         sql.set_counter(VERSION, known)?;
     }
-    // Release 0.1.0 refuses a higher number, and can do without these tables.
+    // These have no number, since a node of the previous release refuses a higher one, and may share the database.
     crate::db::shared_cache::epoch::create_tables(sql)?;
     crate::event_log::members::create_tables(sql)?;
     crate::auth::oidc_groups::create_tables(sql)?;

@@ -1,8 +1,7 @@
-//! The released encodings that carry data in strings. No other code knows their syntax.
+//! The encodings that carry data in strings. No other code knows their syntax.
 //!
-//! They are still written, because released structs cannot get fields, and because older daemons share the database
-//! and must refuse the rules that they cannot enforce. A request or record is decoded where it comes in, and encoded
-//! where it goes out.
+//! They are the stored forms, and those that 0.5.0 sends and expects. Rules are strings so that a node which shares the
+//! database refuses those that it cannot enforce, whereas it might skip an unknown field.
 
 mod connection;
 mod rules;

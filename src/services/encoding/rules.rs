@@ -1,7 +1,7 @@
 //! `--protect-git`, network rules and resource limits as entries among patterns, and as words before a program.
 //!
 //! The entries are `{protect-git`, and `{containment ` or `{holding ` followed by JSON. None is a valid pattern or a program, so
-//! the releases of 0.1.0 can list a scope that has them, but refuse to grant or run anything under it.
+//! a node that does not know one can list a scope that has it, but refuses to grant or run anything under it.
 
 use serde::{Deserialize, Serialize};
 
@@ -76,7 +76,6 @@ fn encode_entries(protects_git: bool, containment: &[Containment], unknown: &[Un
         entries.push(Scope::PROTECT_GIT.to_owned());
     }
     for one in containment {
-        // An entry without any limit would make 0.1.0 refuse a scope that it can enforce.
         if *one != Containment::default() {
             entries.push(encode_containment(one));
         }
@@ -120,9 +119,6 @@ impl DecodedScope {
 impl Scope {
     /// The entry of `read_only` that stands for `--protect-git`: in git repositories, the agent can change only what a
     /// commit needs.
-    ///
-    /// It is an invalid pattern rather than a field, so that version 0.1.0 can still list such a scope, but refuses
-    /// to grant anything under it.
     pub const PROTECT_GIT: &str = "{protect-git";
 
     /// Separates the patterns from the other rules.

@@ -1,6 +1,6 @@
 //! Stores which member of a zone has made the change of an event.
 //!
-//! The names have a table of their own, because earlier releases verify the same hash chains and know no such column.
+//! The names have a table of their own, because the stored hash chains cover a fixed list of columns.
 
 use std::collections::BTreeMap;
 

@@ -575,7 +575,7 @@ mod tests {
         assert!(state(&pattern, b"axb/\xff").read_only_by.is_none());
     }
 
-    /// Version 0.1.0 would compile it like any other, so it must refuse it.
+    /// A node that does not know the entry compiles it like any other, and must then refuse it.
     #[test]
     fn the_entry_that_protects_git_is_no_pattern() {
         assert!(expand(crate::api::Scope::PROTECT_GIT).is_err());

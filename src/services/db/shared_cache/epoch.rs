@@ -1,8 +1,8 @@
 //! [`Epoch`]: identifies one state of the records that the shared cache holds, and has the secret for its entries.
 //!
 //! The revision alone would not do, because a restored database counts through the same numbers again. So a random secret
-//! is valid for one revision of one incarnation of the database. Readers draw it, and not those who change rights, because
-//! a node of an earlier release raises the revision without knowing of secrets.
+//! is valid for one revision of one incarnation of the database. Readers draw it, so a change of rights only has to
+//! raise the revision.
 
 use ring::rand::SystemRandom;
 use sea_query::ExprTrait;

@@ -337,7 +337,7 @@ impl FileSystem for ViewFs {
             if self.session.open_files.lock().get(&file).is_some_and(|open| open.handles.contains_key(&handle)) {
                 return self.inner.open(ctx, file, flags);
             }
-            // A daemon of 0.1.0 saves nothing of a view.
+            // A layer above may have opened the handle on another file, such as a held copy.
             let place = check.decide(check.view.locate(file))?;
             return self.inner.open(ctx, file, flags).inspect(|opened| self.track(&check.view, place, opened.handle));
         }
