@@ -172,12 +172,7 @@ impl Order {
         let options = Options { command: self.command, rules, preset: self.preset, ..Options::default() };
         let outcome = start::run(&options, Audience::Program)?;
         let status = outcome.status.map_err(|failure| failure.error)?;
-        let Some(Located { volume, number }) = outcome.run else {
-            return Err(error!(
-                Unsupported,
-                "the command exited with {status}, but a daemon of 0.1.0 does not number runs"
-            ));
-        };
+        let Located { volume, number } = outcome.run.ok_or_else(|| error!(InvalidState, "the run has no number"))?;
         Ok(Report { status, run: RunAddress::new(&volume, number) })
     }
 }

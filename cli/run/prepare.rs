@@ -148,11 +148,10 @@ fn hide_saved_grants(plan: &mut Plan, folder: PathBuf) -> CodedResult<()> {
 }
 
 /// Adds the warnings that only the daemon can give, because they depend on the volume's files.
-pub(crate) fn check_rules(plan: &mut Plan) -> CodedResult<()> {
+pub(crate) fn check_rules(plan: &mut Plan) {
     if let Some(rights) = &plan.to_check {
-        plan.warnings.0.extend(rules::check(plan.site.volume(), rights, plan.run.branch.is_some())?.0);
+        plan.warnings.0.extend(rules::check(plan.site.volume(), rights, plan.run.branch.is_some()).0);
     }
-    Ok(())
 }
 
 /// A plan that is not going to be started.
@@ -172,7 +171,7 @@ pub fn explain(options: &Options) -> CodedResult<Explanation> {
     if let Some(rights) = &mut plan.to_check {
         rights.scope.write.retain(|path| !is_missing(&path.0));
     }
-    check_rules(&mut plan)?;
+    check_rules(&mut plan);
     let sandbox = &mut plan.sandbox;
     let mut paths = BTreeMap::new();
     for path in sandbox.read.extract_if(.., |path| !path.exists()) {

@@ -28,7 +28,7 @@ pub struct Grants {
     pub allow_local: Vec<NonZeroU16>,
     pub publish: Vec<NonZeroU16>,
     pub lift: Vec<String>,
-    // Release 0.3.0 refuses the following keys, so they are written only when used. The paths are canonical.
+    // The following keys are written only when used. The paths are canonical.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub project: Option<PathBuf>,
     #[serde(skip_serializing_if = "Vec::is_empty")]

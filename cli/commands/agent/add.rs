@@ -66,7 +66,7 @@ pub fn run(args: AddArgs, mount: &MountFlag) -> CommandResult {
     scope.containment.push(containment);
     let scope = scope.encode();
     let volume = mount.volume_of(scope.write.iter().chain(&scope.read))?;
-    let warnings = rules::check(&volume, &RightsSpec { scope: scope.clone(), ..RightsSpec::default() }, false)?;
+    let warnings = rules::check(&volume, &RightsSpec { scope: scope.clone(), ..RightsSpec::default() }, false);
     let done = format!("added agent {name}");
     change(&volume, Request::AddAgent { name, owner, scope, ttl_sec: ttl }, &done).inspect(|_| warnings.print())
 }

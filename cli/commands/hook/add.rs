@@ -87,7 +87,7 @@ pub fn run(mount: &MountFlag, args: &AddArgs) -> CommandResult {
                 &volume,
                 &RightsSpec { dir: dir.map(|dir| RawPath(dir.into())), ..rights.clone() },
                 rights.scope.write.is_empty(),
-            )?
+            )
         }
         _ => rules::Warnings::default(),
     };

@@ -187,7 +187,7 @@ pub fn run(args: &JobArgs) -> CommandResult {
         JobCommand::Submit { key, then, spec } => {
             let spec = Box::new(spec.spec()?);
             let volume = args.mount.volume_of(spec.rights.scope.write.iter().chain(&spec.rights.scope.read))?;
-            let warnings = rules::check(&volume, &spec.rights, true)?;
+            let warnings = rules::check(&volume, &spec.rights, true);
             submit(&volume, calls::submit_job(spec, key.clone()), &warnings, then)
         }
         JobCommand::Ls { state, limit, format } => show::list(&volume()?, *state, *limit, *format),

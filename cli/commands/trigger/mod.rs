@@ -137,7 +137,7 @@ fn add(args: &AddArgs, mount: &MountFlag) -> CommandResult {
             When::Cron(CronSpec { cron, timezone, missed: args.missed })
         }
     };
-    let warnings = rules::check(&volume, &spec.rights, true)?;
+    let warnings = rules::check(&volume, &spec.rights, true);
     let options = TriggerOptions {
         exclude: args.exclude.clone(),
         settle_sec: args.settle.unwrap_or(0),

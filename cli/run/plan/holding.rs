@@ -14,22 +14,11 @@ use crate::policy::lifted_file;
 use crate::rules::{covers, git_patterns};
 
 impl Inputs {
-    /// Says why a preset's guards refuse what they should hold, if they do.
-    pub(super) fn cannot_hold(&self) -> Option<String> {
-        if self.policy.preset.is_none() || !self.answers.cannot_hold {
-            return None;
-        }
-        let holder = if self.site.remote().is_some() { "server" } else { "running daemon" };
-        Some(format!(
-            "the {holder} is too old to hold changes, so git cannot rebase, clone or change its settings, and secrets are hidden by name only: a token in .git/config or .npmrc is readable"
-        ))
-    }
-
     pub(super) fn holding(&self, given: &Given) -> CodedResult<Holding> {
         let mut holding = Holding::default();
         let rules = &self.policy.rules;
         let files = self.lifted_files()?;
-        if self.policy.preset.is_none() || self.cannot_hold().is_some() {
+        if self.policy.preset.is_none() {
             return Ok(holding);
         }
         holding.git = rules.held.git;
@@ -84,9 +73,7 @@ impl Inputs {
             holding.unmasked.clone_from(&self.policy.rules.secrets.unmask);
             holding.secrets.extend(self.policy.secrets.rules.hosts.keys().cloned());
         }
-        if !self.answers.cannot_hold {
-            holding.unliftable.extend(self.policy.secrets.hidden.iter().cloned().map(RawPath));
-        }
+        holding.unliftable.extend(self.policy.secrets.hidden.iter().cloned().map(RawPath));
         Ok(())
     }
 
@@ -114,7 +101,7 @@ impl Inputs {
         for file in files.iter().filter(|file| !policy.saved.lift.iter().any(|saved| Path::new(saved) == *file)) {
             let dir = file.parent().unwrap_or(file);
             let around = policy.rules.hide.iter().find(|pattern| matches(pattern, dir));
-            if !file.starts_with(site.top()) || self.cannot_hold().is_some() || around.is_some() {
+            if !file.starts_with(site.top()) || around.is_some() {
                 let pattern = around.map_or("its pattern".to_owned(), |pattern| shell_word(pattern).to_string());
                 return Err(error!(InvalidInput, "{} cannot be lifted by itself here", file.display())
                     .hint(format!("lift {pattern}")));

@@ -132,7 +132,7 @@ impl HomePlanner<'_> {
             if self.is_given(&target) || self.would_cover(&target) || shown.any(|path| path.starts_with(&target)) {
                 continue;
             }
-            // Release 0.2.0 kept conversations among the caches. They stay where a run of that release finds them.
+            // Release 0.2.0 kept conversations among the caches. Those that it has left there are used in place.
             let mut source = store.cache_dir.join(PrivateFolder::key(&target));
             if self.machine.host.list(&source, 1).is_empty() || self.machine.exists(&store.history(&target)) {
                 source = store.history(&target);

@@ -255,7 +255,6 @@ impl Inputs {
                 repository
                     .warning
                     .into_iter()
-                    .chain(self.cannot_hold())
                     .chain((rules.no_read_log && !site.is_tracked()).then(|| LOGS_READS.to_owned()))
                     .chain(about_builds)
                     .chain(tools.warnings)

@@ -122,7 +122,7 @@ pub fn plan(given: &Given, inputs: &Inputs) -> CodedResult<Repository> {
 
 /// Decides about a repository that the user has not given.
 fn outside(link: &GitLink, given: &Given, inputs: &Inputs) -> CodedResult<Repository> {
-    let Inputs { policy, site, answers, machine } = inputs;
+    let Inputs { policy, site, machine, .. } = inputs;
     let common = &link.common;
     let noun = link.noun();
     if policy.preset.is_none() {
@@ -138,8 +138,6 @@ fn outside(link: &GitLink, given: &Given, inputs: &Inputs) -> CodedResult<Reposi
     let is_part = |path: &PathBuf| path.starts_with(common) && !path.starts_with(site.top());
     let cause = if !site.is_tracked() {
         "that is outside the volume"
-    } else if answers.cannot_link_repository {
-        "a daemon of an earlier release is still running. It exits a few minutes after its last run"
     } else if machine.all_canonical(&given.write).iter().any(is_part) {
         "--write names a part of it"
     } else {

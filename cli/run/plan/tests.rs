@@ -245,8 +245,7 @@ fn a_repository_outside_the_project_is_tracked_only_if_it_links_back() {
 #[test]
 fn a_linked_worktree_that_cannot_be_tracked_gets_only_what_a_commit_needs() {
     tracked("", &WORKTREE).has(&["warning this is a linked worktree, where git needs --write...", "!bind..."]);
-    let answers = Answers { cannot_link_repository: true, ..Answers::default() };
-    Case { answers, ..tracked("", &WORKTREE) }.preset("hide = ['**/.env']").has(&[
+    tracked("--write ~/main/.git/objects", &WORKTREE).preset("hide = ['**/.env']").has(&[
         "warning this is a linked worktree: git cannot delete...",
         "host show ~/main/.git",
         "bind ~/main/.git/objects from ~/main/.git/objects",

@@ -82,23 +82,15 @@ pub fn add_patterns(scope: &mut DecodedScope, dir: Option<&Path>) -> CodedResult
     Ok(())
 }
 
-/// Asks the daemon what will not apply as it seems to be meant. Fails only if the daemon is too old for the rules: any
-/// other mistake is for the request that uses them to report.
-pub fn check(volume: &Volume, rights: &RightsSpec, on_branch: bool) -> CodedResult<Warnings> {
+/// Asks the daemon what will not apply as it seems to be meant. Any other mistake is for the request that uses the rules
+/// to report.
+pub fn check(volume: &Volume, rights: &RightsSpec, on_branch: bool) -> Warnings {
     let has_patterns = !(rights.scope.hide.is_empty() && rights.scope.read_only.is_empty());
-    Ok(Warnings(match volume.call(calls::check_rules(rights.clone(), on_branch)) {
+    Warnings(match volume.call(calls::check_rules(rights.clone(), on_branch)) {
         Ok(warnings) => warnings,
         Err(_) if on_branch && !has_patterns => Vec::new(),
-        Err(error) if !find::is_unknown_request(&error) => vec![format!("cannot check the rules: {error}")],
-        Err(_) if rights.scope.protects_git() => return Err(find::needs_newer_daemon("--protect-git")),
-        Err(_) if has_patterns => {
-            vec![
-                find::needs_newer_daemon("checking patterns, hiding copies and following renamed directories")
-                    .to_string(),
-            ]
-        }
-        Err(_) => Vec::new(),
-    }))
+        Err(error) => vec![format!("cannot check the rules: {error}")],
+    })
 }
 
 /// Whether a pattern matches an absolute path, or a directory above it. It is for advice: the daemon decides access.

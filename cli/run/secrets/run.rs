@@ -167,9 +167,6 @@ fn check_can_mask(inputs: &Inputs, path: &Path) -> CodedResult<()> {
     if inputs.machine.all_canonical(&inputs.policy.rules.plain).iter().any(|plain| path.starts_with(plain)) {
         return Err(error!(InvalidInput, "--plain shows it as it is"));
     }
-    if inputs.answers.cannot_hold {
-        return Err(error!(UnknownRequest, "--mask needs a daemon of version 0.3.0 or later").hint("upgrade it"));
-    }
     Ok(())
 }
 

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use nexus_client::find::{self, Volume};
+use nexus_client::find::Volume;
 use nexus_control::calls;
-use nexus_errors::{CodedResult, error};
+use nexus_errors::CodedResult;
 use nexus_services::api::{Containment, DecodedScope, Level};
 
 use super::Site;
@@ -20,10 +20,6 @@ pub struct Answers {
     pub registered: DecodedScope,
     /// The network rules and limits of the agent and its owners, which a run can only narrow.
     pub inherited: Vec<Containment>,
-    /// The daemon is too old to serve a repository outside the tracked directory.
-    pub cannot_link_repository: bool,
-    /// It is too old to hold changes.
-    pub cannot_hold: bool,
 }
 
 impl Answers {
@@ -44,23 +40,6 @@ impl Answers {
                 }
             }
             Site::Server(_) | Site::Workspace(_) => {}
-        }
-        if site.is_tracked() && site.top().join(".git").is_file() {
-            match volume.call(calls::can_link_repository()) {
-                Err(error) if find::is_unknown_request(&error) => answers.cannot_link_repository = true,
-                answer => answer?,
-            }
-        }
-        if policy.preset.is_some() || !policy.rules.secrets.mask.is_empty() {
-            match volume.call(calls::held_notices(None)) {
-                Err(error) if find::is_unknown_request(&error) => answers.cannot_hold = true,
-                answer => drop(answer?),
-            }
-        }
-        if answers.cannot_hold
-            && let Some(folder) = volume.private_folder()
-        {
-            find::private::warn_if_outdated(&folder);
         }
         answers.inherited = inherited(site, &answers.agent, policy)?;
         Ok(answers)
@@ -84,17 +63,7 @@ fn inherited(site: &Site, agent: &str, policy: &Policy) -> CodedResult<Vec<Conta
         Site::Workspace(_) => calls::report_own_command(Vec::new()),
         _ => calls::inherited_limits(agent.to_owned(), policy.rules.owner.clone()),
     };
-    match site.volume().call(call) {
-        Err(error) if find::is_unknown_request(&error) => {}
-        answer => return answer,
-    }
-    if site.remote().is_some() {
-        return Err(error!(Unsupported, "the server is older than 0.2.0, and has no runs for its clients"));
-    }
-    if policy.rules.contained() != Containment::default() {
-        return Err(find::needs_newer_daemon("a network rule or resource limit"));
-    }
-    Ok(Vec::new())
+    site.volume().call(call)
 }
 
 /// The scope that the agent has from `agent add`, if any.

@@ -3,9 +3,9 @@
 use std::path::{Component, Path, PathBuf};
 
 use nexus_client::connect::server_flags;
-use nexus_client::find::{self, Volume};
+use nexus_client::find::Volume;
 use nexus_client::notice::shell_word;
-use nexus_control::{HoldReport, HoldStep, PrivateFolder, RawPath, WorkspaceOrigin, calls};
+use nexus_control::{HoldReport, HoldStep, RawPath, WorkspaceOrigin, calls};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::MountOptions;
@@ -60,22 +60,12 @@ impl Remote {
     }
 }
 
-fn find_origin(endpoint: &Endpoint, workspace: Option<&Workspace>) -> CodedResult<WorkspaceOrigin> {
-    let call = match workspace {
+fn find_origin(workspace: Option<&Workspace>) -> CodedResult<WorkspaceOrigin> {
+    Volume::OF_SERVER.call(match workspace {
         Some(Workspace::Branch(name)) => calls::find_workspace(Some(name.clone()), None),
         Some(Workspace::Snapshot(name)) => calls::find_workspace(None, Some(name.clone())),
         None => calls::find_workspace(None, None),
-    };
-    match Volume::OF_SERVER.call(call) {
-        // A server of release 0.2.0 does not tell, so each workspace counts as a project.
-        Err(error) if find::is_unknown_request(&error) => {
-            let token = if let Endpoint::Servers { token, .. } = endpoint { token } else { "" };
-            let name = workspace.map(Workspace::to_string).unwrap_or_default();
-            let key = PrivateFolder::key(format!("{token} {name}").as_ref());
-            Ok(WorkspaceOrigin { name, directory: RawPath(key.into()), project_id: String::new(), branch_id: None })
-        }
-        answer => answer,
-    }
+    })
 }
 
 pub(super) fn choose(rules: &Rules, options: &Options) -> CodedResult<Site> {
@@ -95,11 +85,10 @@ pub(super) fn choose(rules: &Rules, options: &Options) -> CodedResult<Site> {
         return Err(error!(InvalidInput, "only a branch can be delegated").hint("give --branch, or a branch's token"));
     }
     let project = project(rules, &top, is_workspace)?.map(|path| Project { typed: path.clone(), path });
-    let mut origin = is_workspace.then(|| find_origin(&endpoint, options.workspace.as_ref())).transpose()?;
+    let mut origin = is_workspace.then(|| find_origin(options.workspace.as_ref())).transpose()?;
     if rules.own_home {
         let Some(WorkspaceOrigin { project_id, branch_id: Some(branch_id), .. }) = &mut origin else {
-            return Err(error!(InvalidInput, "--own-home needs a branch, on a server of version 0.4.0 or later")
-                .hint("give --branch, or a branch's token"));
+            return Err(error!(InvalidInput, "--own-home needs a branch").hint("give --branch, or a branch's token"));
         };
         // The branch then counts as a project.
         *project_id = format!("{project_id} {branch_id}");

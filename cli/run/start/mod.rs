@@ -138,7 +138,7 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
             plan.sandbox.binds.retain(|bind| bind.target != creation.path);
         }
     }
-    check_rules(&mut plan)?;
+    check_rules(&mut plan);
     let _lock = layers::claim(&plan.layers, &mut plan.extras.overlays, &mut plan.warnings.0)?;
     plan.warnings.0.extend(warning_about_daemon(&plan));
     tokens::equip(&mut plan, project.as_ref())?;

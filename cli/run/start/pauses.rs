@@ -3,7 +3,7 @@
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use nexus_client::find::{self, STEP_TIMEOUT};
+use nexus_client::find::STEP_TIMEOUT;
 use nexus_client::notice::warn;
 use nexus_control::{RunRequest, calls};
 use nexus_errors::CodedResult;
@@ -26,9 +26,7 @@ pub struct Pauses {
 impl Pauses {
     /// Must come before the command starts, so that its first change has a program.
     pub fn start(monitor: &Monitor, site: &Site, number: u64) -> Pauses {
-        if let Err(error) = send_processes(monitor, site, number)
-            && !find::is_unknown_request(&error)
-        {
+        if let Err(error) = send_processes(monitor, site, number) {
             warn(&format!("the timeline will name no programs: {error}"));
         }
         let pause = Some(configured_pause()).filter(|pause| !pause.is_zero());
@@ -48,7 +46,7 @@ impl Pauses {
                 }
                 Duration::from_millis(status.next_ms)
             }
-            // The daemon may be restarting, or of an earlier release.
+            // The daemon may be restarting.
             Err(_) => DEFAULT_PAUSE,
         };
         self.checked_at = Instant::now();

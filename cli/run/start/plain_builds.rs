@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use nexus_client::find::{self, Volume};
+use nexus_client::find::Volume;
 use nexus_client::notice::warn;
 use nexus_control::format::count;
 use nexus_control::{PlainDirectories, PrivateFolder, RawPath, RunStatus, calls};
@@ -64,9 +64,6 @@ impl BuildDirectories for AskDaemon {
         let call = calls::start_plain_builds(*self.number.get()?, self.excluded.clone());
         match self.volume.call_within(call, EXAMINE_TIMEOUT) {
             Ok(decided) => return Some(self.take(decided)),
-            Err(error) if find::is_unknown_request(&error) => {
-                self.report("--plain-builds is off, because the running daemon is too old for it".to_owned());
-            }
             Err(error) => self.report(format!("--plain-builds is off, because {error}")),
         }
         None

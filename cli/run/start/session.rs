@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use nexus_client::find::{self, STEP_TIMEOUT};
+use nexus_client::find::STEP_TIMEOUT;
 use nexus_client::notice::warn;
 use nexus_control::format::count;
 use nexus_control::{
@@ -65,12 +65,9 @@ struct State {
     limits_hit: Vec<&'static str>,
 }
 
-#[derive(Clone)]
 struct Started {
     agent: String,
-    generation: u64,
-    /// The daemons of release 0.1.0 give none.
-    number: Option<u64>,
+    number: u64,
 }
 
 impl<'a> Session<'a> {
@@ -85,20 +82,23 @@ impl<'a> Session<'a> {
             self.state.lock().advisor.remember(warnings.0);
             return self.start_in_workspace(remote, quota_bytes, device);
         }
-        let started = self.start_run(&mut warnings)?;
+        let calls::Started { run, warnings: of_run } =
+            self.site.volume().call(calls::start_numbered_run(Box::new(self.new.clone())))?;
+        warnings.0.extend(of_run);
+        self.state.lock().advisor.start(&run, self.site);
+        let RunStatus { agent, generation, number, .. } = *run;
         // From here on the run has to be ended, also if its view cannot be served.
-        self.state.lock().started = Some(started.clone());
+        self.state.lock().started = Some(Started { agent: agent.clone(), number });
         warnings.print();
         self.state.lock().advisor.remember(warnings.0);
-        let Started { agent, generation, number } = started;
         if let Site::Server(remote) = self.site {
-            self.serve(remote, &Confinement { run: number, scope: api::Scope::default(), quota_bytes }, device)?;
+            self.serve(remote, &Confinement { run: Some(number), scope: api::Scope::default(), quota_bytes }, device)?;
         } else {
             let request = Request::ServeRun { agent, generation, replaces: self.site.top().to_owned(), quota_bytes };
             self.site.volume().client()?.ask_with_fd(&request, device.as_fd(), STEP_TIMEOUT)?;
         }
         if self.new.scope.decode().holding.needs_overlay() {
-            for notice in self.site.volume().call(calls::held_notices(number))? {
+            for notice in self.site.volume().call(calls::held_notices(Some(number)))? {
                 self.warn(notice);
             }
         }
@@ -120,26 +120,6 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    fn start_run(&self, warnings: &mut Warnings) -> CodedResult<Started> {
-        let volume = self.site.volume();
-        match volume.call(calls::start_numbered_run(Box::new(self.new.clone()))) {
-            Ok(calls::Started { run, warnings: of_run }) => {
-                warnings.0.extend(of_run);
-                self.state.lock().advisor.start(&run, self.site);
-                Ok(Started { agent: run.agent, generation: run.generation, number: Some(run.number) })
-            }
-            Err(error) if !find::is_unknown_request(&error) => Err(error),
-            // The request of 0.1.0 below has no tracked directory. Here a later daemon has refused one of the flags.
-            Err(error) if self.site.is_tracked() => Err(error),
-            Err(_) if self.keeper.is_some() => Err(find::needs_newer_daemon("--detach")),
-            Err(_) => {
-                let NewRun { agent, owner, scope, branch, keep_sec, .. } = self.new.clone();
-                let info = volume.call(calls::start_run(agent.clone(), owner, scope, branch, keep_sec))?;
-                Ok(Started { agent, generation: info.generation, number: None })
-            }
-        }
-    }
-
     fn serve(&self, remote: &Remote, confinement: &Confinement, device: OwnedFd) -> CodedResult<()> {
         let served = ServedFiles::start(remote, confinement, device, self.keeper)?;
         self.state.lock().served = Some(served);
@@ -155,8 +135,9 @@ impl<'a> Session<'a> {
         error.reword(|error| format!("{error}. Note that {top} is the top of the branch or snapshot. If you mean this machine's {top}, show the server's files elsewhere with --at"))
     }
 
+    /// `None` until the run has started, and in a workspace.
     pub fn number(&self) -> Option<u64> {
-        self.state.lock().started.as_ref()?.number
+        Some(self.state.lock().started.as_ref()?.number)
     }
 
     /// The run as it started, if it has a number.
@@ -198,10 +179,6 @@ impl<'a> Session<'a> {
         if let Some(number) = number {
             let pauses = state.pauses.get_or_insert_with(|| Pauses::start(monitor, self.site, number));
             pauses.follow(monitor, self.site, number);
-        }
-        // A daemon of release 0.1.0 takes no reports.
-        if number.is_none() && !matches!(self.site, Site::Workspace(_)) {
-            return;
         }
         if let Some(keeper) = self.keeper
             && !state.has_announced
@@ -268,15 +245,8 @@ impl<'a> Session<'a> {
                 .call_within(calls::report_own_command(connections), REPORT_TIMEOUT)
                 .map(|_| Granted::default());
         };
-        let poll = calls::poll_grants(number, connections.clone(), state.applied, state.port_outcomes.clone());
-        match volume.call_within(poll, REPORT_TIMEOUT) {
-            // A daemon of release 0.2.0 grants only hosts.
-            Err(error) if find::is_unknown_request(&error) => {
-                let report = calls::report_connections(number, connections, state.applied);
-                Ok(Granted { hosts: volume.call_within(report, REPORT_TIMEOUT)?, ports: Vec::new() })
-            }
-            granted => granted,
-        }
+        let poll = calls::poll_grants(number, connections, state.applied, state.port_outcomes.clone());
+        volume.call_within(poll, REPORT_TIMEOUT)
     }
 
     /// Ends the run, and says how it went. The daemon notices the end by itself too, but perhaps only after the next
@@ -307,28 +277,20 @@ impl<'a> Session<'a> {
                 )),
             }
         }
-        match state.started.clone() {
-            Some(Started { number: Some(number), .. }) => {
-                if let Some(keeper) = self.keeper
-                    && !state.limits_hit.is_empty()
-                {
-                    // A keeper has nobody to report a failure to.
-                    let _ = keeper.record_limits(&state.limits_hit);
-                }
-                match volume.call(calls::end_numbered_run(number, wants_summary)) {
-                    Ok(run) => {
-                        summary::print(volume, &run, wants_summary, advice);
-                        has_kept_files &= run.state != RunState::Interrupted;
-                    }
-                    Err(problem) => warn(&format!("cannot end the run: {problem}")),
-                }
+        if let Some(Started { number, .. }) = state.started {
+            if let Some(keeper) = self.keeper
+                && !state.limits_hit.is_empty()
+            {
+                // A keeper has nobody to report a failure to.
+                let _ = keeper.record_limits(&state.limits_hit);
             }
-            Some(Started { agent, generation, number: None }) => {
-                if let Err(problem) = volume.send(api::Request::EndRun { agent, generation }) {
-                    warn(&format!("cannot end the run: {problem}"));
+            match volume.call(calls::end_numbered_run(number, wants_summary)) {
+                Ok(run) => {
+                    summary::print(volume, &run, wants_summary, advice);
+                    has_kept_files &= run.state != RunState::Interrupted;
                 }
+                Err(problem) => warn(&format!("cannot end the run: {problem}")),
             }
-            None => {}
         }
         let agent = state.started.as_ref().map_or(&self.new.agent, |started| &started.agent);
         state.unreached.print(volume, agent);

@@ -53,7 +53,7 @@ pub(crate) trait Advice: Sync {
 /// Adds steps to one run on behalf of its command.
 pub(crate) struct Steps<'a> {
     volume: &'a Volume,
-    /// Missing in a workspace, and with a daemon of release 0.1.0.
+    /// Missing in a workspace.
     run: Option<RunStatus>,
     advice: &'a dyn Advice,
     state: Mutex<State>,
@@ -109,11 +109,8 @@ impl<'a> Steps<'a> {
     }
 
     fn number(&self) -> CodedResult<u64> {
-        match &self.run {
-            Some(run) => Ok(run.number),
-            None if self.volume.is_on_server() => Err(error!(Unsupported, "a workspace has no steps or checkpoints")),
-            None => Err(old_daemon()),
-        }
+        let run = self.run.as_ref().ok_or_else(|| error!(Unsupported, "a workspace has no steps or checkpoints"))?;
+        Ok(run.number)
     }
 
     /// A user may paste the value of a secret into a prompt.
@@ -164,8 +161,6 @@ impl<'a> Steps<'a> {
                 news.destroyed.extend(destroyed);
                 None
             }
-            // A daemon of release 0.4.0 tells all at the exit.
-            Err(error) if find::is_unknown_request(&error) => None,
             Err(error) => Some(format!("cannot tell what the last step has held or destroyed: {error}")),
         }
     }
@@ -209,14 +204,7 @@ pub fn add_labelled_checkpoint(
 
 fn add_step(volume: &Volume, run: u64, cause: StepCause, text: &str, from_inside: bool) -> CodedResult<AddedStep> {
     let timeout = if cause == StepCause::Prompt { TIMEOUT } else { find::STEP_TIMEOUT };
-    match volume.call_within(calls::add_step(run, cause, label(text), from_inside), timeout) {
-        Err(error) if find::is_unknown_request(&error) => Err(old_daemon()),
-        result => result,
-    }
-}
-
-fn old_daemon() -> CodedError {
-    error!(UnknownRequest, "steps and labels need a daemon of version 0.3.0 or later").hint("upgrade it")
+    volume.call_within(calls::add_step(run, cause, label(text), from_inside), timeout)
 }
 
 /// The start of a text, short enough for a request.

@@ -41,8 +41,8 @@ pub struct Ready {
     pub notes: Vec<String>,
 }
 
-/// The daemon's line on the pipe. A second one with the [`CodedError`] may follow a failure. The releases of 0.1.0
-/// neither send nor read that, and a supervisor may be of another release than its daemon.
+/// The daemon's line on the pipe. A second one with the [`CodedError`] follows a failure. A supervisor outlives the
+/// upgrades of its daemon, so a program of any earlier release may read these lines.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Report {
@@ -269,11 +269,6 @@ impl Reporter {
     /// Reports that mounting failed.
     pub fn report(&self, error: &CodedError) {
         self.send(&Report::Failed(error.to_string()), Some(error));
-    }
-
-    /// Reports that mounting failed, without a code.
-    pub fn failed(&self, problem: &str) {
-        self.send(&Report::Failed(problem.to_owned()), None);
     }
 
     fn send(&self, report: &Report, error: Option<&CodedError>) {

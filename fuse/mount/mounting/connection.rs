@@ -52,7 +52,6 @@ pub(crate) struct SavedVolumeMount {
     pub(super) root: FileId,
     pub(super) has_mount_table: bool,
     pub(super) settings: nexus_kernel::fs::SavedMount,
-    #[serde(default)]
     pub(super) view: Option<SavedView>,
 }
 
@@ -74,7 +73,6 @@ pub(crate) struct RunSpec {
 pub(crate) struct SavedRun {
     pub spec: RunSpec,
     /// Its sandbox's /proc.
-    #[serde(default)]
     pub processes: Option<Descriptor>,
     pub connection: SavedConnection,
     pub(super) root: FileId,

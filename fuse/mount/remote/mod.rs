@@ -58,13 +58,10 @@ pub struct Info {
     /// False once the last mount is gone, while the daemon sends what is pending.
     pub is_mounted: bool,
     /// The mounted branch or snapshot, as in `branch NAME`. `subdir` then starts at its top.
-    #[serde(default)]
     pub workspace: Option<String>,
     /// The state of the delegation, if the mount asks for one.
-    #[serde(default)]
     pub delegation: Option<DelegationStatus>,
     /// False for a daemon of release 0.1.0, which cannot restart.
-    #[serde(default)]
     pub can_restart: bool,
 }
 

@@ -20,9 +20,7 @@ pub(crate) struct SavedHandler {
     pub(super) alias_prefix: String,
     /// Linux remembers this, whatever the options are by now.
     pub(super) skips_open: bool,
-    #[serde(default)]
     pub(super) node_salt: u64,
-    #[serde(default)]
     pub(super) node_key: u64,
     /// Node ids and their counts.
     lookups: Vec<(u64, u64)>,
@@ -32,9 +30,7 @@ pub(crate) struct SavedHandler {
     interrupts: Vec<u64>,
     cookies32: Option<Table>,
     snapshot_inos: Vec<(u64, u64)>,
-    #[serde(default)]
     names: SavedNames,
-    #[serde(default)]
     replay_thread: Option<u32>,
 }
 

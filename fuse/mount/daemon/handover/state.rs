@@ -31,19 +31,13 @@ pub(super) struct State {
     pub branches: Vec<SavedBranch>,
     pub helper: Option<SavedHelper>,
     /// The socket to the supervisor of `--supervise`.
-    #[serde(default)]
     pub supervisor: Option<Descriptor>,
     /// For `readdir32`.
-    #[serde(default)]
     pub substitute_inos: Vec<u64>,
-    #[serde(default)]
     pub attachments: SavedAttachments,
     /// The nested mounts of buckets, by the numbers of their attachments.
-    #[serde(default)]
     pub buckets: Vec<(u64, SavedConnection)>,
-    #[serde(default)]
     pub runs: Vec<SavedRun>,
-    #[serde(default)]
     pub sessions: Vec<SavedSession>,
 }
 

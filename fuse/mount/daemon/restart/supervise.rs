@@ -8,8 +8,8 @@ use nexus_errors::{CodedError, CodedResult, Context};
 use nexus_server::Extras;
 
 use crate::daemon::launch::{self, Ready};
+use crate::daemon::logger;
 use crate::daemon::plan::Plan;
-use crate::daemon::{logger, panics};
 use crate::mounting::{self, table};
 use crate::restart::recovery::ledger::Ledger;
 use crate::restart::supervisor::{Supervisor, exit_code};
@@ -89,12 +89,10 @@ pub(crate) fn keep_running(daemons: &mut dyn Daemons, ready: &mut dyn FnMut(&Rea
         let started = Instant::now();
         let status = supervisor.wait(daemon.pid).map_err(failed)?;
         ledger.update();
-        // Release 0.1.0 reports no mounts, and detaches them after a panic.
-        let has_detached = status.code() == Some(panics::EXIT_STATUS) && ledger.records().is_empty();
         let is_wanted = |target: &Path, ledger: &Ledger| {
             let is_mounted =
                 matches!(table::mount_at(target), Ok(Some(entry)) if entry.is_nexus() || entry.is_remote());
-            is_mounted || has_detached || ledger.first().is_some()
+            is_mounted || ledger.first().is_some()
         };
         let has_crashed = !status.success() && is_wanted(daemons.target(), &ledger);
         if !has_crashed {

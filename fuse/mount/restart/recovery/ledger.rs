@@ -19,8 +19,8 @@ use nexus_server::mountinfo as table;
 pub struct Ledger {
     /// Oldest first.
     mounts: Arc<Mutex<Vec<Listed>>>,
-    /// The socket to the current daemon, and the thread that serves it. That returns whether the daemon has greeted it.
-    listener: Option<(UnixStream, JoinHandle<bool>)>,
+    /// The socket to the current daemon, and the thread that serves it.
+    listener: Option<(UnixStream, JoinHandle<()>)>,
 }
 
 struct Listed {
@@ -46,10 +46,11 @@ impl Ledger {
     /// Reads the last messages of a daemon that has exited, and keeps the mounts that it has left behind and that nobody
     /// has unmounted since.
     pub fn update(&mut self) {
-        let has_greeted = self.listener.take().is_none_or(|(socket, thread)| {
+        if let Some((socket, thread)) = self.listener.take() {
             let _ = socket.shutdown(Shutdown::Both);
-            thread.join().unwrap_or(false)
-        });
+            // A panic of the thread has been logged, and the list is valid as far as it got.
+            let _ = thread.join();
+        }
         let table = table::mounts().unwrap_or_default();
         let mut kept: Vec<Listed> = Vec::new();
         let mut mounts = self.mounts.lock();
@@ -61,8 +62,6 @@ impl Ledger {
                 None => continue,
             }
             listed.is_pending = true;
-            // Release 0.1.0 would wait in vain for such a mount to respond.
-            listed.connection.take_if(|_| !has_greeted);
             kept.push(listed);
         }
         *mounts = kept;
@@ -86,14 +85,12 @@ impl Ledger {
     }
 }
 
-/// Tells a daemon the mounts of its predecessor, and then follows its own. Returns whether it knows the protocol.
-fn serve(socket: &UnixStream, mounts: &Mutex<Vec<Listed>>) -> bool {
-    let mut has_greeted = false;
+/// Tells a daemon the mounts of its predecessor, and then follows its own.
+fn serve(socket: &UnixStream, mounts: &Mutex<Vec<Listed>>) {
     while let Some((message, connection)) = receive(socket) {
         let mut mounts = mounts.lock();
         match message {
             Message::Hello => {
-                has_greeted = true;
                 // These fail only if the daemon is gone.
                 for listed in mounts.iter() {
                     let _ = send(socket, &Message::Mounted(listed.record.clone()), listed.connection.as_ref());
@@ -127,7 +124,6 @@ fn serve(socket: &UnixStream, mounts: &Mutex<Vec<Listed>>) -> bool {
             }
         }
     }
-    has_greeted
 }
 
 impl Listed {

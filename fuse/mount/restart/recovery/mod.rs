@@ -61,7 +61,7 @@ impl MountRecord {
 /// The messages fall under [`super::VERSION`]. One that is not understood is skipped.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// The daemon's first message: it knows this protocol.
+    /// The daemon's first message, which asks for the mounts of the one before it.
     Hello,
     Mounted(MountRecord),
     Remounted {
