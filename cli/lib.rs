@@ -114,16 +114,16 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
 
 /// The settings of the daemon that follows a restart.
 enum NextDaemon {
-    Volume { plan: Box<daemon::Plan>, extras: Box<daemon::Extras> },
+    Volume(Box<daemon::Plan>),
     Client(Box<remote::Plan>),
 }
 
 impl NextDaemon {
     fn take_over(self) -> CodedResult<()> {
         match self {
-            NextDaemon::Volume { plan, extras } => {
+            NextDaemon::Volume(plan) => {
                 daemon::logger::init(plan.config.log);
-                Ok(daemon::restart::take_over(*plan, &extras)?)
+                Ok(daemon::restart::take_over(*plan)?)
             }
             NextDaemon::Client(plan) => {
                 daemon::logger::init(plan.level);
@@ -140,7 +140,7 @@ fn run_restart_step(args: &[OsString]) -> Option<CommandResult> {
             mount::remote_plan(&args, &server).map(|plan| NextDaemon::Client(Box::new(plan)))
         }
         Cli { command: Command::Mount(args), .. } => mount::plan(&args)
-            .map(|(plan, extras)| NextDaemon::Volume { plan: Box::new(plan), extras: Box::new(extras) }),
+            .map(|plan| NextDaemon::Volume(Box::new(plan))),
         _ => Err(error!(InvalidInput, "expected the arguments of `mount`")),
     };
     Some(match args.get(1)?.to_str()? {

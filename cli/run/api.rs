@@ -51,7 +51,7 @@ pub fn run_if_helper(args: &[OsString]) -> Option<ExitCode> {
     let argument = args.get(1).map(PathBuf::from).unwrap_or_default();
     let result = match args.first()?.to_str()? {
         private::PROCESS_NAME => return Some(private::main(&argument)),
-        confine::PROCESS_NAME => return Some(confine::child::run_in(baseline::sandbox)),
+        confine::PROCESS_NAME => return Some(confine::child::main(baseline::sandbox)),
         mounting::helper::PROCESS_NAME => mounting::helper::run(),
         hook::PATH => hook::main(),
         PROCESS_NAME => supervise(&argument),

@@ -186,13 +186,13 @@ pub fn explain(options: &Options) -> CodedResult<Explanation> {
     for copy in sandbox.copies.extract_if(.., |copy| is_missing(&copy.path)) {
         paths.insert(copy.path, Shown::Copy);
     }
-    for file in plan.extras.added_files.drain(..) {
+    for file in sandbox.added_files.drain(..) {
         paths.insert(file.path, Shown::Copy);
     }
     if let Some(status) = sandbox.status.take() {
         paths.insert(status.path, Shown::ReadOnly);
     }
-    paths.extend(sandbox.explain_with(&plan.extras).or_code(ErrorCode::InvalidInput)?);
+    paths.extend(sandbox.explain().or_code(ErrorCode::InvalidInput)?);
     for path in sandbox.hide.iter().filter(|path| is_missing(path)) {
         let above = path.ancestors().find_map(|dir| paths.get(dir));
         if matches!(above, Some(Shown::ReadOnly | Shown::Writable(_))) {

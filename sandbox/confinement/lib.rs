@@ -8,7 +8,7 @@
 //! sandbox.write.push("/srv/project".into());
 //! sandbox.hide.push("/srv/project/secrets".into());
 //! sandbox.working_dirs.push("/srv/project".into());
-//! let status = sandbox.run(|_device| Ok(()))?;
+//! let status = sandbox.run(|_device| Ok(()), &mut |_monitor| (), &mut |_monitor, _ended| ())?;
 //! # Ok::<(), nexus_sandbox::Error>(())
 //! ```
 //!
@@ -20,10 +20,10 @@
 mod cgroup;
 mod channel;
 mod connection;
+mod covers;
 mod defaults;
 mod detached;
 mod error;
-mod extras;
 mod followed;
 mod init;
 mod monitor;
@@ -41,19 +41,21 @@ mod sys;
 pub mod transfer;
 mod user;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use cgroup::Limits;
 pub use cgroup::units::{move_to_own_unit, warning_about_unit};
 pub use connection::Connection;
+pub use covers::{Overlay, is_system_path};
 pub use defaults::seems_secret;
 pub use detached::{Detached, Exec};
 pub use error::Error;
-pub use extras::{Extras, Overlay};
 pub use init::{replay, restart::resume_init};
 pub use monitor::Monitor;
 pub use namespaces::FileNumber;
@@ -125,6 +127,29 @@ pub struct Sandbox {
     pub detached: Option<Detached>,
     /// A read-only file, in a directory of its own, that [`Monitor::write_status`] replaces while the command runs.
     pub status: Option<FileCopy>,
+    /// The secrets that the relay puts into the command's requests.
+    pub interceptor: Option<Arc<relay::secrets::Interceptor>>,
+    /// Init drops its copy of the caller's memory by executing the program again, under this name. The program must
+    /// then call [`resume_init`].
+    pub restart_init_as: Option<&'static str>,
+    /// None of them is beneath another.
+    pub overlays: Vec<Overlay>,
+    /// Canonical paths that stay read-only if they are in an overlay.
+    pub read_only: Vec<PathBuf>,
+    /// Canonical paths that are covered wherever they are mounted. Unlike `hide`, this yields to all that is shown.
+    pub covered: Vec<PathBuf>,
+    /// An empty directory of the host that holds the first home directory, which is in memory otherwise. It gets the mount
+    /// points and copies before the FUSE mount is served.
+    pub home_source: Option<PathBuf>,
+    /// Executables of the host to show read-only at further paths, even if they are hidden.
+    pub programs: Vec<Bind>,
+    /// Read-only files to show among the host's, which need not have them or their directories.
+    pub added_files: Vec<FileCopy>,
+    /// Decides which directories of the FUSE mount are replaced with the host's own.
+    pub build_directories: Option<Arc<dyn BuildDirectories>>,
+    /// The command's standard input and output, instead of the caller's. The start takes them, so that they close with
+    /// the sandbox.
+    pub streams: RefCell<Option<[OwnedFd; 2]>>,
 }
 
 /// A file or directory of the host that the command can change.
@@ -189,39 +214,22 @@ impl Sandbox {
     /// If there is a [`FuseMount`], `serve` gets its device once the rest of the sandbox is built. It must return only
     /// when a server answers on the device, in another process: the calling process must have a single thread, because
     /// it forks, and because it takes over the signals that it forwards.
-    pub fn run(&self, serve: impl FnOnce(OwnedFd) -> Result<(), String>) -> Result<u8, Error> {
-        self.run_watched(serve, &mut |_| ())
-    }
-
-    /// Like [`Sandbox::run`]. Another thread calls `watch` when the command starts, a few times a second while it runs,
-    /// and once after it has ended.
-    pub fn run_watched(
+    ///
+    /// Another thread calls `watch` when the command starts, a few times a second while it runs, and once after it has
+    /// ended. A further thread calls `answer` once, when the command starts. That must return when its descriptor becomes
+    /// readable, at the end of the sandbox.
+    pub fn run(
         &self,
-        serve: impl FnOnce(OwnedFd) -> Result<(), String>,
-        watch: &mut (dyn FnMut(&Monitor) + Send),
-    ) -> Result<u8, Error> {
-        self.run_with(&Extras::default(), serve, watch, &mut |_, _| ())
-    }
-
-    /// Like [`Sandbox::run_watched`]. A further thread calls `answer` once, when the command starts. That must return when
-    /// its descriptor becomes readable, at the end of the sandbox.
-    pub fn run_with(
-        &self,
-        extras: &Extras,
         serve: impl FnOnce(OwnedFd) -> Result<(), String>,
         watch: &mut (dyn FnMut(&Monitor) + Send),
         answer: &mut (dyn FnMut(&Monitor, BorrowedFd<'_>) + Send),
     ) -> Result<u8, Error> {
-        supervisor::run(self, extras, serve, watch, answer)
+        supervisor::run(self, serve, watch, answer)
     }
 
     /// What the command would find at each path, and beneath it unless a deeper path says otherwise.
     pub fn explain(&self) -> Result<BTreeMap<PathBuf, Shown>, Error> {
-        self.explain_with(&Extras::default())
-    }
-
-    pub fn explain_with(&self, extras: &Extras) -> Result<BTreeMap<PathBuf, Shown>, Error> {
         let table = error::Context::context(mount_table::MountTable::read(), "read the mount table")?;
-        Ok(plan::Plan::new(self, extras, &network::HostNetwork::read(self), &table, true)?.explain())
+        Ok(plan::Plan::new(self, &network::HostNetwork::read(self), &table, true)?.explain())
     }
 }

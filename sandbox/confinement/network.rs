@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
 use crate::channel::{Channel, Message};
-use crate::{Error, Extras, FileCopy, Sandbox};
+use crate::{Error, FileCopy, Sandbox};
 
 /// What a sandbox with network rules must not get of the host. It is read outside, where /proc shows the host's sockets.
 #[derive(Default)]
@@ -80,12 +80,7 @@ pub fn host_sockets() -> Vec<PathBuf> {
 }
 
 /// Starts the relay. It asks init for sockets on `sockets`.
-pub fn start_relay(
-    sandbox: &Sandbox,
-    extras: &Extras,
-    sockets: Channel,
-    packets: Option<OwnedFd>,
-) -> Result<Relay, Error> {
+pub fn start_relay(sandbox: &Sandbox, sockets: Channel, packets: Option<OwnedFd>) -> Result<Relay, Error> {
     let sockets = Mutex::new(sockets);
     let inside = move |family: AddressFamily, kind: SocketType| {
         let channel = sockets.lock();
@@ -93,7 +88,7 @@ pub fn start_relay(
         let socket = channel.receive()?.and_then(|(_, mut fds)| fds.pop());
         socket.ok_or_else(|| io::Error::other("the sandbox gives no socket of this kind"))
     };
-    Relay::start_with(&sandbox.network, Box::new(inside), packets, extras.interceptor.clone())
+    Relay::start_with(&sandbox.network, Box::new(inside), packets, sandbox.interceptor.clone())
         .map_err(|error| Error::Confine(error.to_string()))
 }
 

@@ -13,7 +13,7 @@ use crate::mount_table::{MountTable, file_type};
 use crate::network::HostNetwork;
 use crate::resolve::resolve_existing;
 use crate::user::may_access;
-use crate::{Bind, Extras, FileCopy, Overlay, Sandbox, User, resolve, transfer};
+use crate::{Bind, FileCopy, Overlay, Sandbox, User, resolve, transfer};
 
 const DEVICES: [&str; 6] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty"];
 const DEVICE_LINKS: [(&str, &str); 5] = [
@@ -130,30 +130,24 @@ pub struct Plan {
 
 impl Plan {
     /// `can_unmount` tells whether inherited mounts can be unmounted. In a user namespace they cannot.
-    pub fn new(
-        sandbox: &Sandbox,
-        extras: &Extras,
-        network: &HostNetwork,
-        table: &MountTable,
-        can_unmount: bool,
-    ) -> Result<Plan, Error> {
+    pub fn new(sandbox: &Sandbox, network: &HostNetwork, table: &MountTable, can_unmount: bool) -> Result<Plan, Error> {
         let mut plan = Plan::default();
         plan.find_hidden(sandbox, table)?;
         plan.add_system(sandbox.is_nested);
         for home in &sandbox.homes {
             plan.add_home(home, table)?;
         }
-        if let (Some(source), Some(home)) = (&extras.home_source, sandbox.homes.first()) {
+        if let (Some(source), Some(home)) = (&sandbox.home_source, sandbox.homes.first()) {
             plan.stored_home =
                 Some(Bind { source: resolve_existing(source).path, target: resolve_existing(home).path });
         }
-        extras.add_covers(&mut plan, sandbox, table)?;
+        plan.add_covers(sandbox, table)?;
         for (paths, writable) in [(&sandbox.read, false), (&sandbox.write, true)] {
             paths.iter().try_for_each(|path| plan.show(path, writable))?;
         }
         sandbox.read_if_present.iter().for_each(|path| plan.show_if_present(path));
         sandbox.binds.iter().for_each(|bind| plan.add_bind(bind, sandbox));
-        extras.add_overlays(&mut plan);
+        plan.add_overlays(sandbox);
         for path in plan.hidden.clone() {
             plan.mask(&path)?;
         }
@@ -173,11 +167,11 @@ impl Plan {
         }
         let transfer = sandbox.detached.as_ref().and_then(|detached| detached.transfer_program.clone());
         let transfer = transfer.map(|source| Bind { source, target: transfer::PATH.into() });
-        for program in extras.programs.iter().chain(&transfer) {
+        for program in sandbox.programs.iter().chain(&transfer) {
             plan.add_own_mount(&program.target, Step::EmptyFile, sandbox.user.as_ref())?;
             plan.programs.push(program.clone());
         }
-        for file in &extras.added_files {
+        for file in &sandbox.added_files {
             // A linked directory keeps its other files.
             let (Some(dir), Some(name)) = (file.path.parent(), file.path.file_name()) else { continue };
             let path = resolve_existing(dir).path.join(name);
@@ -524,7 +518,7 @@ mod tests {
     }
 
     fn plan(sandbox: &Sandbox) -> Result<Plan, Error> {
-        Plan::new(sandbox, &Extras::default(), &HostNetwork::default(), &MountTable::read().unwrap(), true)
+        Plan::new(sandbox, &HostNetwork::default(), &MountTable::read().unwrap(), true)
     }
 
     #[test]

@@ -26,14 +26,13 @@ use crate::monitor::{Home, Monitor, StatusFile};
 use crate::namespaces::Namespaces;
 use crate::network::{self, HostNetwork};
 use crate::plain_builds::{Mounter, StoppedCalls};
-use crate::{Extras, Sandbox, TIMED_OUT, restrict, sys};
+use crate::{Sandbox, TIMED_OUT, restrict, sys};
 
 /// The time between two calls of the caller's `watch`.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 pub fn run(
     sandbox: &Sandbox,
-    extras: &Extras,
     serve: impl FnOnce(OwnedFd) -> Result<(), String>,
     watch: &mut (dyn FnMut(&Monitor) + Send),
     answer: &mut (dyn FnMut(&Monitor, BorrowedFd<'_>) + Send),
@@ -42,7 +41,7 @@ pub fn run(
     restrict::check_support(sandbox.may_lack_landlock || sandbox.is_nested)?;
     let terminal = Terminal::open();
     // Without a terminal there is no job control, and nobody would resume this process.
-    let (supervisor, sockets) = Supervisor::start(sandbox, extras, terminal.is_some())?;
+    let (supervisor, sockets) = Supervisor::start(sandbox, terminal.is_some())?;
     let mask = SigSet::thread_get_mask().context("read the signal mask")?;
     let mut monitor = Monitor::default();
     let result = match supervisor.set_up(sockets, serve, &mut monitor) {
@@ -60,18 +59,13 @@ pub fn run(
 
 struct Supervisor<'a> {
     sandbox: &'a Sandbox,
-    extras: &'a Extras,
     init: Pid,
     channel: Channel,
 }
 
 impl Supervisor<'_> {
     /// Starts init. Also returns the channel on which that gives out sockets.
-    fn start<'a>(
-        sandbox: &'a Sandbox,
-        extras: &'a Extras,
-        has_job_control: bool,
-    ) -> Result<(Supervisor<'a>, Channel), Error> {
+    fn start<'a>(sandbox: &'a Sandbox, has_job_control: bool) -> Result<(Supervisor<'a>, Channel), Error> {
         let identity = Identity::current();
         if sandbox.is_nested && identity.is_root() {
             return Err(Error::Confine(
@@ -84,17 +78,17 @@ impl Supervisor<'_> {
         namespaces.set(CloneFlags::CLONE_NEWUSER, !identity.is_root());
         namespaces.set(CloneFlags::CLONE_NEWNET, !sandbox.network.is_empty());
         let network = &HostNetwork::read(sandbox);
-        let streams = extras.streams.take();
+        let streams = sandbox.streams.take();
         let listener = sandbox.detached.as_ref().map(|detached| detached.listener.as_fd());
         let task = Task::new(sandbox, has_job_control);
         let process = Process { task, channel: &theirs, sockets: Some(&their_sockets).into(), listener };
-        let first = Init { streams: streams.as_ref(), sandbox, extras, network, identity, process };
+        let first = Init { streams: streams.as_ref(), sandbox, network, identity, process };
         let mut kept = vec![theirs.as_fd(), their_sockets.as_fd()];
         kept.extend(listener);
         kept.extend(streams.iter().flatten().map(AsFd::as_fd));
         let init = sys::fork_into(namespaces, &kept, || first.main())
             .map_err(|error| identity.refusal("create namespaces", &error))?;
-        Ok((Supervisor { sandbox, extras, init, channel }, sockets))
+        Ok((Supervisor { sandbox, init, channel }, sockets))
     }
 
     fn send(&self, message: &Message) -> Result<(), Error> {
@@ -121,7 +115,7 @@ impl Supervisor<'_> {
         if let Some((Message::Network, packets)) = &mut next {
             // The relay's threads must leave the signals to this one.
             let mask = init::forwarded().thread_swap_mask(SigmaskHow::SIG_BLOCK).context("block signals")?;
-            let relay = network::start_relay(self.sandbox, self.extras, sockets, packets.pop());
+            let relay = network::start_relay(self.sandbox, sockets, packets.pop());
             mask.thread_set_mask().context("unblock signals")?;
             monitor.relay = Some(relay?);
             next = self.send(&Message::Continue).and_then(|()| receive())?;
@@ -230,7 +224,7 @@ impl Supervisor<'_> {
 
     fn mount_build_directories<'a>(&'a self, monitor: &Monitor, namespaces: &'a Namespaces) -> Option<Mounter<'a>> {
         let calls = monitor.stopped_calls.lock().take()?;
-        let directories = self.extras.build_directories.as_deref()?;
+        let directories = self.sandbox.build_directories.as_deref()?;
         Some(Mounter::start(directories, namespaces, calls, &self.sandbox.fuse.as_ref()?.target, self.init))
     }
 

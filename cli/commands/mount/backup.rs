@@ -71,11 +71,12 @@ pub fn run(args: &MountArgs, url: &StoreUrl) -> CommandResult {
         ..Settings::default()
     };
     let start = |config: Config| {
-        let plan = Plan { target, source: view.data.to_string_lossy().into_owned(), config, log_to_file: true };
+        let source = view.data.to_string_lossy().into_owned();
+        let plan = Plan { target, source, config, extras: Extras::default(), log_to_file: true };
         if args.foreground {
-            return run_here(args, plan, &Extras::default(), &mut |ready| announce(url, &view, ready));
+            return run_here(args, plan, &mut |ready| announce(url, &view, ready));
         }
-        announce(url, &view, &daemon::start_daemon(&plan, &Extras::default())?);
+        announce(url, &view, &daemon::start(&plan, &[])?);
         Ok(ExitCode::SUCCESS)
     };
     settings.resolve(&environment).map_err(Into::into).and_then(start).inspect_err(|_| remove_view(&view.data))

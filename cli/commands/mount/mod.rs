@@ -72,20 +72,20 @@ pub fn run(args: &MountArgs) -> CommandResult {
     if parsed.remount {
         return remount(&args.target, &options).map(|()| ExitCode::SUCCESS);
     }
-    let (plan, extras) = plan(args)?;
+    let plan = plan(args)?;
     if args.foreground {
-        return run_here(args, plan, &extras, &mut |ready| println!("{}", announce(ready)));
+        return run_here(args, plan, &mut |ready| println!("{}", announce(ready)));
     }
     let ready = Progress::during("opening the volume", || match args.supervise {
-        true => start_supervised(&plan, &extras),
-        false => start(&plan, &extras),
+        true => start_supervised(&plan),
+        false => start(&plan),
     })?;
     println!("{}", announce(&ready));
     Ok(ExitCode::SUCCESS)
 }
 
-fn start_supervised(plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
-    daemon::start_with_flags(plan, extras, &["--supervise"]).map_err(|problem| {
+fn start_supervised(plan: &Plan) -> CodedResult<Ready> {
+    daemon::start(plan, &["--supervise"]).map_err(|problem| {
         let volume = find::Volume { data: Some(plan.config.data.clone()), mount: None };
         match volume.ask(&Request::Status, REMOUNT_TIMEOUT) {
             Ok(_) => problem.reword(|error| format!("{error}. To add a further mount, leave out --supervise")),
@@ -128,8 +128,8 @@ pub fn run_helper(call: &MountCall) -> CodedResult<()> {
         supervise: false,
         daemon: None,
     };
-    let (plan, extras) = plan(&args)?;
-    report_to_helper(call, &start(&plan, &extras)?);
+    let plan = plan(&args)?;
+    report_to_helper(call, &start(&plan)?);
     Ok(())
 }
 
@@ -146,7 +146,7 @@ fn report_to_helper(call: &MountCall, ready: &Ready) {
 }
 
 /// Has the volume's daemon add the mount, or starts a daemon if there is none.
-fn start(plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
+fn start(plan: &Plan) -> CodedResult<Ready> {
     let volume = find::Volume { data: Some(plan.config.data.clone()), mount: None };
     if let Some(principal) = parse(&plan.config.options)?.principal {
         return mount_view(&volume, plan, principal);
@@ -154,7 +154,7 @@ fn start(plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
     let status = match volume.try_call(calls::status(), REMOUNT_TIMEOUT) {
         Ok(status) => status,
         Err(error) if error.is_denial() && matches!(Token::find(), Ok(Some(_))) => return Err(error.into()),
-        _ => return daemon::start_daemon(plan, extras),
+        _ => return daemon::start(plan, &[]),
     };
     if volume.is_served() {
         return Err(error!(InvalidState, "`nexus-fuse serve` (process {}) has the volume open", status.pid)
@@ -166,9 +166,9 @@ fn start(plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
     let owner =
         std::fs::metadata(format!("/proc/{}", status.pid)).map(|process| std::os::unix::fs::MetadataExt::uid(&process));
     if !is_mounted || owner.ok() != Some(rustix::process::geteuid().as_raw()) || is_in_other_namespace(status.pid) {
-        return daemon::start_daemon(plan, extras);
+        return daemon::start(plan, &[]);
     }
-    if extras.server.is_some() {
+    if plan.extras.server.is_some() {
         return Err(error!(
             InvalidState,
             "the volume is mounted already, and --serve takes effect only at its first mount"
@@ -188,7 +188,7 @@ fn start(plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
     let call = calls::mount(plan.target.clone(), plan.source.clone(), plan.config.options.clone());
     let target = match volume.try_call(call, REMOUNT_TIMEOUT).map_err(CodedError::from) {
         // Its last mount has gone meanwhile. A new daemon waits until it has closed the volume.
-        Err(_) if !is_still_mounted(&status.mounts) => return daemon::start_daemon(plan, extras),
+        Err(_) if !is_still_mounted(&status.mounts) => return daemon::start(plan, &[]),
         mounted => mounted?,
     };
     let note = format!(
@@ -231,7 +231,7 @@ fn run_daemon(args: &MountArgs) -> ExitCode {
     let connected = link::connect().context("cannot reach the supervisor");
     match connected
         .and_then(|()| plan(args))
-        .and_then(|(plan, extras)| run_here(args, plan, &extras, &mut |ready| reporter.ready(ready)))
+        .and_then(|plan| run_here(args, plan, &mut |ready| reporter.ready(ready)))
     {
         Ok(status) => status,
         Err(problem) => {
@@ -243,13 +243,13 @@ fn run_daemon(args: &MountArgs) -> ExitCode {
 }
 
 /// Runs the daemon, or its supervisor, in this process.
-fn run_here(args: &MountArgs, plan: Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> CommandResult {
+fn run_here(args: &MountArgs, plan: Plan, ready: &mut dyn FnMut(&Ready)) -> CommandResult {
     logger::init(plan.config.log);
     let plan = Plan { log_to_file: !args.foreground, ..plan };
     if args.supervise {
-        return daemon::restart::supervise(&plan, extras, ready);
+        return daemon::restart::supervise(&plan, ready);
     }
-    daemon::run_with(&plan, extras, ready).map(|()| ExitCode::SUCCESS).map_err(CodedError::from)
+    daemon::run(&plan, ready).map(|()| ExitCode::SUCCESS).map_err(CodedError::from)
 }
 
 fn parse(options: &str) -> CodedResult<MountOptions> {
@@ -295,7 +295,7 @@ pub(super) fn configure(flags: Settings, file: Option<&Path>, is_daemon: bool) -
 }
 
 /// Resolves and validates all settings, without changing anything on disk.
-pub fn plan(args: &MountArgs) -> CodedResult<(Plan, Extras)> {
+pub fn plan(args: &MountArgs) -> CodedResult<Plan> {
     let flags = args.settings()?;
     let environment = Environment::of_process();
     let (mut config, extras) = configure(flags, args.volume.config.as_deref(), args.daemon.is_some())?;
@@ -329,7 +329,7 @@ pub fn plan(args: &MountArgs) -> CodedResult<(Plan, Extras)> {
         return Err(error!(InvalidInput, "{} is not UTF-8", printable(path)).hint("choose another name"));
     }
     let server = args.serve.map(|address| args.serving.settings(address)).transpose()?;
-    Ok((Plan { target, source, config, log_to_file: true }, Extras { server, ..extras }))
+    Ok(Plan { target, source, config, extras: Extras { server, ..extras }, log_to_file: true })
 }
 
 /// The source to show in /proc/mounts: the volume as the user named it.

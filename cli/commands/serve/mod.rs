@@ -67,7 +67,7 @@ pub fn run(args: &ServeArgs) -> CommandResult {
     let (config, extras) = configure(flags, args.volume.config.as_deref(), false)?;
     let extras = Extras { server: Some(args.server.settings(args.serve)?), ..extras };
     logger::init(config.log);
-    daemon::serve(&config, &extras, &mut announce).map(|()| ExitCode::SUCCESS).map_err(CodedError::from)
+    daemon::serve(config, extras, &mut announce).map(|()| ExitCode::SUCCESS).map_err(CodedError::from)
 }
 
 fn announce(ready: &Ready, address: SocketAddr) {

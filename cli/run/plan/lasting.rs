@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use nexus_control::{PrivateFolder, RawPath};
 use nexus_errors::CodedResult;
-use nexus_sandbox::{Extras, Sandbox};
+use nexus_sandbox::Sandbox;
 
 use super::flags::{Flags, forms, is_within};
 use super::home::{AgentFiles, LoginFile};
@@ -40,7 +40,7 @@ pub struct LastingPlanner<'a> {
 
 impl LastingPlanner<'_> {
     /// The sandbox must have all its paths by now.
-    pub fn plan(&self, files: AgentFiles, sandbox: &mut Sandbox, extras: &mut Extras) -> CodedResult<LastingHome> {
+    pub fn plan(&self, files: AgentFiles, sandbox: &mut Sandbox) -> CodedResult<LastingHome> {
         let machine = self.machine;
         let stores = Stores::of_user(machine)?;
         let store = stores.of_project(&files.project);
@@ -58,7 +58,7 @@ impl LastingPlanner<'_> {
         {
             let planned = layout.insert(self.layout(&home, &files)?);
             // This is for `--explain`. The start puts the run's own folder here.
-            extras.home_source = Some(store.dir.join(planned.folder(Area::Files)));
+            sandbox.home_source = Some(store.dir.join(planned.folder(Area::Files)));
         }
         Ok(LastingHome {
             record: self.record(&files.project, &store, sandbox)?,

@@ -40,7 +40,7 @@ use nexus_errors::{CodedResult, error};
 use nexus_mount::confine::contain;
 use nexus_mount::confine::secrets::HostEnvironment;
 use nexus_mount::mounting::FS_TYPE;
-use nexus_sandbox::{Extras, FuseMount, Sandbox};
+use nexus_sandbox::{FuseMount, Sandbox};
 use nexus_services::api::context::Reader;
 use nexus_services::api::{Containment, DecodedScope, Launch, RightsSpec};
 
@@ -86,7 +86,6 @@ pub struct Plan {
     pub(crate) expects_hook: bool,
     pub(crate) acp_words: crate::preset::AcpWords,
     pub(crate) quota_bytes: Option<u64>,
-    pub(crate) extras: Extras,
     /// The folder of the overlays' layers.
     pub(crate) layers: PathBuf,
     pub(crate) withheld: Vec<Withheld>,
@@ -204,6 +203,9 @@ impl Inputs {
             }),
             is_nested: rules.nested,
             may_lack_landlock: baseline.sandbox.may_lack_landlock || rules.without_landlock,
+            overlays: tools.overlays,
+            read_only: tools.read_only,
+            covered: tools.covered,
             ..baseline.sandbox
         };
         if let Some(linked) = &repository.linked {
@@ -228,11 +230,11 @@ impl Inputs {
         let mut lasting = None;
         if let Some(settings) = &policy.preset {
             sandbox.read.extend(home.read);
-            let references = References { settings, top: site.top(), extras: &tools.extras, flags: &flags, machine };
+            let references = References { settings, top: site.top(), flags: &flags, machine };
             home.warnings.extend(references.add_to(&mut sandbox, &home.files.settings)?);
             let branch = site.workspace_name().or(rules.branch.as_ref());
             let planner = LastingPlanner { settings, branch, flags: &flags, machine };
-            lasting = Some(planner.plan(home.files, &mut sandbox, &mut tools.extras)?);
+            lasting = Some(planner.plan(home.files, &mut sandbox)?);
         }
         if scope.holding.git && site.remote().is_none() {
             scope.holding.untrusted = holding::untrusted_paths(&sandbox, &self);
@@ -267,7 +269,6 @@ impl Inputs {
             quota_bytes: rules.quota.and_then(SizeLimit::finite),
             sandbox,
             containment,
-            extras: tools.extras,
             layers: tools.layers,
             withheld: tools.withheld,
             left_out: tools.left_out,

@@ -64,7 +64,7 @@ fn add_hook(plan: &mut Plan, hook: &PromptHook, starts_agent: bool, machine: &Ma
             "this command cannot take the hook as an option, and the preset names no file"
         ));
     }
-    plan.extras.programs.push(Bind { source: program, target: hook::PATH.into() });
+    plan.sandbox.programs.push(Bind { source: program, target: hook::PATH.into() });
     Ok(())
 }
 
@@ -104,7 +104,7 @@ fn add_to_file(plan: &mut Plan, path: &Path, event: &str, machine: &Machine) -> 
     if let Some(login) = login {
         login.with_hook = Some(content.clone());
     }
-    let files = if is_at_home { &mut sandbox.copies } else { &mut plan.extras.added_files };
+    let files = if is_at_home { &mut sandbox.copies } else { &mut sandbox.added_files };
     files.retain(|copy| copy.path != path);
     files.push(FileCopy { path: path.to_owned(), content });
     Ok(())

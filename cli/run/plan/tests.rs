@@ -142,8 +142,8 @@ fn facts(plan: &Plan) -> Vec<String> {
     for creation in &plan.creations {
         facts.push(format!("{} {}", if creation.is_dir { "mkdir" } else { "touch" }, creation.path.display()));
     }
-    facts.extend(plan.extras.overlays.iter().map(|overlay| format!("overlay {}", overlay.dir.display())));
-    facts.extend(plan.extras.covered.iter().map(|path| format!("cover {}", path.display())));
+    facts.extend(plan.sandbox.overlays.iter().map(|overlay| format!("overlay {}", overlay.dir.display())));
+    facts.extend(plan.sandbox.covered.iter().map(|path| format!("cover {}", path.display())));
     facts.extend(sandbox.env.iter().map(|(name, value)| format!("env {}={}", name.display(), value.display())));
     facts.extend(sandbox.network.iter().map(|rules| format!("hosts [{}]", rules.allow_host.join(" "))));
     facts.extend(sandbox.network.iter().flat_map(|rules| &rules.allow_local).map(|port| format!("local {port}")));

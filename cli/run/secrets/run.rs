@@ -7,7 +7,7 @@ use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::confine::secrets::{HostEnvironment, SecretSource, shell_words};
 use nexus_remote::ConnectOptions;
-use nexus_sandbox::Extras;
+use nexus_sandbox::is_system_path;
 use nexus_services::api::SecretRules;
 use nexus_services::escape_pattern;
 use nexus_services::secrets::dotenv;
@@ -134,7 +134,7 @@ fn source_of(
                 return Err(error!(InvalidInput, "its command uses {}, which the run can change", printable(path)));
             }
             let is_program = |path: &Path| machine.host.stat(path).is_some_and(|stat| stat.mode & 0o111 != 0);
-            files.retain(|path| machine.is_file(path) && !(is_program(path) && Extras::is_system_path(path)));
+            files.retain(|path| machine.is_file(path) && !(is_program(path) && is_system_path(path)));
             return Ok(SecretSource::Command { line: line.clone(), files, environment: project.environment.clone() });
         }
         Some(NamedSource::Variable(variable)) => variable,

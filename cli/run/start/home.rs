@@ -8,7 +8,7 @@ use nexus_client::notice::{shell_word, warn};
 use nexus_control::format::size;
 use nexus_errors::{CodedResult, Context};
 use nexus_sandbox::relay::secrets::Interceptor;
-use nexus_sandbox::{Extras, Monitor};
+use nexus_sandbox::{Monitor, Sandbox};
 
 use super::logins::Logins;
 use crate::home::downloads;
@@ -29,10 +29,10 @@ pub struct OpenHome {
 
 impl OpenHome {
     /// Gives the sandbox its folder. From here on, nothing is removed from the project's caches.
-    pub fn open(mut plan: LastingHome, extras: &mut Extras) -> CodedResult<OpenHome> {
+    pub fn open(mut plan: LastingHome, sandbox: &mut Sandbox) -> CodedResult<OpenHome> {
         let dir = new_dir(&plan).with_context(|| format!("cannot create a folder in {}", plan.store.dir.display()))?;
         if plan.layout.is_some() {
-            extras.home_source = Some(dir.home());
+            sandbox.home_source = Some(dir.home());
         }
         let logins = Logins::new(std::mem::take(&mut plan.logins), plan.stores.login_lock());
         Ok(OpenHome { plan, dir, logins, answer_error: None })

@@ -69,9 +69,9 @@ pub struct Hints {
 impl Hints {
     pub fn new(plan: &mut Plan, machine: &Machine) -> Hints {
         // A private directory is taken for one that hides the user's files.
-        let home_source = plan.extras.home_source.take();
-        let shown = plan.sandbox.explain_with(&plan.extras).unwrap_or_default();
-        plan.extras.home_source = home_source;
+        let home_source = plan.sandbox.home_source.take();
+        let shown = plan.sandbox.explain().unwrap_or_default();
+        plan.sandbox.home_source = home_source;
         let Plan { sandbox, site, run, .. } = &*plan;
         let mut hints = Hints {
             command: sandbox.command.iter().map(|word| word.to_string_lossy().into_owned()).collect(),

@@ -128,7 +128,7 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
         return Err(error!(InvalidInput, "the preset has no command").hint("give one after --"));
     }
     let mut prompts = Prompts::new(&mut plan)?;
-    let home = plan.home.take().map(|home| OpenHome::open(home, &mut plan.extras)).transpose()?;
+    let home = plan.home.take().map(|home| OpenHome::open(home, &mut plan.sandbox)).transpose()?;
     // The daemon's check and the manifest may name these paths.
     for creation in &plan.creations {
         creation.carry_out()?;
@@ -139,15 +139,19 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
         }
     }
     check_rules(&mut plan);
-    let _lock = layers::claim(&plan.layers, &mut plan.extras.overlays, &mut plan.warnings.0)?;
+    let _lock = layers::claim(&plan.layers, &mut plan.sandbox.overlays, &mut plan.warnings.0)?;
     plan.warnings.0.extend(warning_about_daemon(&plan));
     tokens::equip(&mut plan, project.as_ref())?;
     for one in &plan.secrets.unmasked {
-        secrets::check_lacks_values(&plan.extras, format!("{}, which --unmask shows", one.name), one.value.as_bytes())?;
+        secrets::check_lacks_values(
+            &plan.sandbox,
+            format!("{}, which --unmask shows", one.name),
+            one.value.as_bytes(),
+        )?;
     }
     if let Some(PlannedContext { manifest, reader, dir }) = plan.context.take() {
         let call = calls::resolve_context(read_manifest(&manifest)?, reader, None, Default::default());
-        secrets::add_bundle(&mut plan.sandbox, &plan.extras, dir, plan.site.volume().call(call)?)?;
+        secrets::add_bundle(&mut plan.sandbox, dir, plan.site.volume().call(call)?)?;
     }
     // Each request to a server has had threads, so this comes after the last one.
     if plan.site.remote().is_some() {
@@ -183,12 +187,12 @@ fn supervise(
     advisor: Advisor,
     audience: Audience<'_>,
 ) -> Outcome {
-    let Plan { site, run, sandbox, warnings, quota_bytes, prompt_hint, liftable, mut extras, plain_builds, .. } = plan;
+    let Plan { site, run, mut sandbox, warnings, quota_bytes, prompt_hint, liftable, plain_builds, .. } = plan;
     let suggests_plain_builds = matches!(plain_builds, PlainBuilds::Possible);
     let mut builds = None;
     if let PlainBuilds::On { excluded } = plain_builds {
         let asker = Arc::new(AskDaemon::new(site.volume().clone(), excluded));
-        extras.build_directories = Some(asker.clone());
+        sandbox.build_directories = Some(asker.clone());
         builds = Some(asker);
     }
     let keeper = if let Audience::Keeper(keeper) = audience { Some(keeper) } else { None };
@@ -206,8 +210,8 @@ fn supervise(
         refusal = Some(error.clone());
         Err(error.to_string())
     };
-    let interceptor = extras.interceptor.as_deref();
-    prompts.interceptor.clone_from(&extras.interceptor);
+    let interceptor = sandbox.interceptor.as_deref();
+    prompts.interceptor.clone_from(&sandbox.interceptor);
     let mut printed = Vec::new();
     let mut builds_at_start = builds.as_ref();
     let mut watch = |monitor: &Monitor| {
@@ -221,8 +225,7 @@ fn supervise(
         }
         session.watch(monitor);
     };
-    let result = sandbox
-        .run_with(&extras, serve, &mut watch, &mut |monitor, ended| prompts.serve(&site, &session, monitor, ended));
+    let result = sandbox.run(serve, &mut watch, &mut |monitor, ended| prompts.serve(&site, &session, monitor, ended));
     // Before any output, which fails if the terminal has been closed.
     let mut notices = home.map(|home| home.into_inner().close()).unwrap_or_default();
     notices.extend(builds.iter().flat_map(|builds| builds.take_notices()));
@@ -251,7 +254,7 @@ fn supervise(
         // A keeper has nobody to report a failure to.
         let _ = keeper.finish(notices, has_kept_files);
     }
-    if wants_summary && let Some(line) = layers::summary(&extras.overlays) {
+    if wants_summary && let Some(line) = layers::summary(&sandbox.overlays) {
         warn(&line);
     }
     for hint in &hints {

@@ -43,7 +43,7 @@ impl Prompts {
             return Ok(Prompts { expects_hook: plan.expects_hook, ..Prompts::default() });
         }
         let (filter, streams) = Filter::new()?;
-        plan.extras.streams.replace(Some(streams));
+        plan.sandbox.streams.replace(Some(streams));
         Ok(Prompts { filter: Some(filter), ..Prompts::default() })
     }
 

@@ -32,9 +32,9 @@ pub fn equip(plan: &mut Plan, project: Option<&ProjectFiles>) -> CodedResult<()>
     let copies: Vec<_> = plan.sandbox.copies.extract_if(.., |copy| paths.contains(&copy.path)).collect();
     let sources = std::mem::take(&mut plan.secrets.sources);
     if !sources.is_empty() {
-        secrets::equip(&mut plan.sandbox, &mut plan.extras, &plan.secrets.rules, sources)?;
+        secrets::equip(&mut plan.sandbox, &plan.secrets.rules, sources)?;
     }
-    let values = match &plan.extras.interceptor {
+    let values = match &plan.sandbox.interceptor {
         Some(interceptor) => interceptor.values()?,
         None => Values::new(),
     };
@@ -47,7 +47,7 @@ pub fn equip(plan: &mut Plan, project: Option<&ProjectFiles>) -> CodedResult<()>
             }
             plan.warnings.0.extend(warning(&copy.path, &settings));
         }
-        secrets::check_lacks_values(&plan.extras, copy.path.display(), &copy.content)?;
+        secrets::check_lacks_values(&plan.sandbox, copy.path.display(), &copy.content)?;
         plan.sandbox.copies.push(copy);
     }
     project.map_or(Ok(()), |project| mask_in_project(plan, project, &values))
@@ -96,7 +96,7 @@ fn mask_in_project(plan: &mut Plan, project: &ProjectFiles, values: &Values) -> 
             let names = Vec::from_iter(found.byte_ranges.into_keys()).join(", ");
             plan.warnings.0.push(format!("the value of {names} stays readable in {}: {obstacle}", shell_word(&path)));
         } else {
-            secrets::check_lacks_values(&plan.extras, path.display(), text.as_bytes())?;
+            secrets::check_lacks_values(&plan.sandbox, path.display(), text.as_bytes())?;
             scope.hide.push(pattern.clone());
             scope.holding.roles.insert(pattern, RuleRole::Held);
             scope.holding.masked.push(RawPath(path.clone()));

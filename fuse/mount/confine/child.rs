@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use nexus_control::socket;
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
-use nexus_sandbox::{Extras, FuseMount, Monitor, Sandbox, User};
+use nexus_sandbox::{FuseMount, Monitor, Sandbox, User};
 use nexus_services::api::{HostUser, Launch};
 use rustix::fs::{MemfdFlags, Mode};
 use rustix::process::{Resource, Rlimit, Signal};
@@ -20,25 +20,13 @@ use crate::mounting::FS_TYPE;
 /// The usual soft limit on open files. The daemon has raised its own, which would break select(2).
 const OPEN_FILES: u64 = 1024;
 
-/// Makes the sandbox of `nexus-fuse run` for a program and its arguments.
-pub type NewSandbox = fn(Vec<OsString>) -> CodedResult<Sandbox>;
-
-/// Runs as the child, for a program that makes its own sandboxes.
-pub fn main(new_sandbox: NewSandbox) -> ExitCode {
-    serve_parent(new_sandbox)
-}
-
 /// Runs as the child, with the sandbox that the command starts from. An error in its place goes to the parent.
-pub fn run_in(baseline: fn() -> CodedResult<Sandbox>) -> ExitCode {
-    serve_parent(|command| Ok(Sandbox { command, ..baseline()? }))
-}
-
-fn serve_parent(new_sandbox: impl FnOnce(Vec<OsString>) -> CodedResult<Sandbox>) -> ExitCode {
+pub fn main(baseline: fn() -> CodedResult<Sandbox>) -> ExitCode {
     if let Some(status) = nexus_sandbox::resume_init() {
         return status.into();
     }
     let Ok(parent) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
-    run(&parent, new_sandbox).map(ExitCode::from).unwrap_or_else(|problem| {
+    run(&parent, baseline).map(ExitCode::from).unwrap_or_else(|problem| {
         tell(&parent, &Notice::Failed(problem.to_string()));
         ExitCode::FAILURE
     })
@@ -49,7 +37,7 @@ fn tell(mut parent: &UnixStream, notice: &Notice) {
     let _ = crate::restart::send(&mut parent, notice);
 }
 
-fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> CodedResult<Sandbox>) -> CodedResult<u8> {
+fn run(mut parent: &UnixStream, baseline: fn() -> CodedResult<Sandbox>) -> CodedResult<u8> {
     let failed = |error: io::Error| CodedError::from(error).context("cannot prepare the command's process");
     let Order { launch, containment, hide } = detach().and_then(|()| receive(parent)).map_err(failed)?;
     let Launch { argv, env, mount_point, working_dirs, files, input, user, .. } = launch;
@@ -59,7 +47,7 @@ fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> Coded
         return Err(error!(PermissionDenied, "only the jobs of an admin can use secrets"));
     }
 
-    let mut sandbox = new_sandbox(argv.into_iter().map(|word| word.0.into()).collect())?;
+    let mut sandbox = Sandbox { command: argv.into_iter().map(|word| word.0.into()).collect(), ..baseline()? };
     if let Some(user) = other_user(user)? {
         // Otherwise the command could not open /dev/stdout and /dev/stderr.
         let give = |pipe| std::os::unix::fs::fchown(pipe, Some(user.uid), None);
@@ -75,22 +63,21 @@ fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> Coded
     // The parent keeps the time.
     sandbox.timeout = None;
     set_input(&input.0).map_err(failed)?;
-    let mut extras = Extras::default();
     // The variables have the secrets of other jobs too.
     if std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with(secrets::VARIABLE_PREFIX)) {
-        extras.restart_init_as = Some(super::PROCESS_NAME);
+        sandbox.restart_init_as = Some(super::PROCESS_NAME);
     }
     if let Some(rules) = secret_rules {
-        secrets::equip(&mut sandbox, &mut extras, rules, secrets::sources_of_job(rules)?)?;
+        secrets::equip(&mut sandbox, rules, secrets::sources_of_job(rules)?)?;
     }
     // A stand-in would conceal that the job's record has the value.
     for (name, value) in &env {
         let place = format!("the job's variable {name:?}");
-        secrets::check_lacks_values(&extras, place, value.0.as_os_str().as_encoded_bytes())?;
+        secrets::check_lacks_values(&sandbox, place, value.0.as_os_str().as_encoded_bytes())?;
     }
-    secrets::check_lacks_values(&extras, "its input", &input.0)?;
+    secrets::check_lacks_values(&sandbox, "its input", &input.0)?;
     if !files.0.is_empty() {
-        secrets::add_bundle(&mut sandbox, &extras, Launch::FILES.into(), files)?;
+        secrets::add_bundle(&mut sandbox, Launch::FILES.into(), files)?;
     }
 
     let to_parent = parent;
@@ -110,12 +97,7 @@ fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> Coded
         parent.read_exact(&mut [0])
     };
     sandbox
-        .run_with(
-            &extras,
-            |device| serve(device).map_err(|error| failed(error).to_string()),
-            &mut watch,
-            &mut |_, _| (),
-        )
+        .run(|device| serve(device).map_err(|error| failed(error).to_string()), &mut watch, &mut |_, _| ())
         .or_code(ErrorCode::CommandFailed)
 }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
 use nexus_errors::{CodedError, CodedResult, ErrorCode, error};
-use nexus_server::{Extras, ServerSettings};
+use nexus_server::ServerSettings;
 use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 
@@ -50,26 +50,12 @@ enum Report {
     Failed(String),
 }
 
-/// Starts a daemon with the default settings, as [`start_with`] does.
-pub fn start(plan: &Plan) -> Result<Ready, String> {
-    start_with(plan, &Extras::default())
-}
-
-/// Starts a daemon as [`start_daemon`] does, with the error as text.
-pub fn start_with(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
-    start_daemon(plan, extras).map_err(|error| error.to_string())
-}
-
 /// Starts a daemon and waits until its mount is ready. On an error, no daemon is left running. The URLs of the services'
 /// stores may contain passwords, so they go into its environment, which other users cannot read, and not its arguments.
-pub fn start_daemon(plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
-    start_with_flags(plan, extras, &[])
-}
-
-/// Starts a daemon as [`start_daemon`] does, with further flags of `mount`.
-pub fn start_with_flags(plan: &Plan, extras: &Extras, flags: &[&str]) -> CodedResult<Ready> {
-    nexus_server::distro::check(&plan.config, &extras.stores, &extras.composition)?;
-    spawn(command("/proc/self/exe".as_ref(), plan, extras, flags), &plan.daemon_log())
+/// `flags` are further flags of `mount`.
+pub fn start(plan: &Plan, flags: &[&str]) -> CodedResult<Ready> {
+    nexus_server::distro::check(&plan.config, &plan.extras.stores, &plan.extras.composition)?;
+    spawn(command("/proc/self/exe".as_ref(), plan, flags), &plan.daemon_log())
 }
 
 /// Starts the daemon that `command` describes and that logs to `log`, and waits for its report.
@@ -124,19 +110,18 @@ fn close_inherited_fds_on_exec() -> io::Result<()> {
 
 /// Returns the settings without those that must act only once. The volume has recorded its limits and services, which
 /// commands may have changed since.
-pub(super) fn for_later_start(plan: &Plan, extras: &Extras) -> (Plan, Extras) {
+pub(super) fn for_later_start(plan: &Plan) -> Plan {
     let mut plan = plan.clone();
-    let mut extras = extras.clone();
     plan.config.accept_outdated = false;
     let lasting = plan.config.options.split(',').filter(|option| !option.starts_with(nexus::config::KEEP_BACKUPS));
     plan.config.options = lasting.collect::<Vec<_>>().join(",");
     plan.config.store_limits = Default::default();
-    extras.composition.services = None;
-    (plan, extras)
+    plan.extras.composition.services = None;
+    plan
 }
 
-pub(super) fn command(program: &Path, plan: &Plan, extras: &Extras, flags: &[&str]) -> Command {
-    let config = &plan.config;
+pub(super) fn command(program: &Path, plan: &Plan, flags: &[&str]) -> Command {
+    let Plan { config, extras, .. } = plan;
     let mut command = Command::new(program);
     command.arg0("nexus-fuse").arg("mount").arg("--daemon").arg(&plan.source).args(flags);
     // Credentials are looked up under HOME, which is unset when /etc/fstab is mounted at boot.

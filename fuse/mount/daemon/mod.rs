@@ -25,8 +25,8 @@ mod serving;
 mod startup;
 mod writeback;
 
-pub use launch::{Ready, Reporter, spawn, start, start_daemon, start_with, start_with_flags};
+pub use launch::{Ready, Reporter, spawn, start};
 pub use nexus_server::{Extras, ServerSettings};
-pub use run::{Failure, Plan, run, run_with, serve};
+pub use run::{Failure, Plan, run, serve};
 pub(crate) use serving::DETACH_TIMEOUT;
 pub(crate) use writeback::concerns_files;

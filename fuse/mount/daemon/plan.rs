@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use nexus::Config;
 use nexus::data_dir::Layout;
+use nexus_server::Extras;
 
 /// What to mount where.
 #[derive(Clone, Debug)]
@@ -12,8 +13,10 @@ pub struct Plan {
     pub target: PathBuf,
     /// Source as /proc/mounts shows it.
     pub source: String,
-    /// All settings.
+    /// The settings of the volume.
     pub config: Config,
+    /// The settings of its services, sockets and server.
+    pub extras: Extras,
     /// Whether to log to the data directory instead of standard error.
     pub log_to_file: bool,
 }

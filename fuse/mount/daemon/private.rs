@@ -50,7 +50,6 @@ fn serve(data: &Path, reporter: &Reporter) -> CodedResult<()> {
     raise_file_limit();
     let config = Settings { data: Some(data.to_owned()), ..Settings::default() }.resolve(&Environment::of_process())?;
     logger::init(config.log);
-    let plan = Plan { target: "/".into(), source: String::new(), config, log_to_file: true };
-    run_on(&plan, &Extras::default(), MountOptions::default(), None, &mut |ready, _| reporter.ready(&ready))
-        .map_err(CodedError::from)
+    let plan = Plan { target: "/".into(), source: String::new(), config, extras: Extras::default(), log_to_file: true };
+    run_on(&plan, MountOptions::default(), None, &mut |ready, _| reporter.ready(&ready)).map_err(CodedError::from)
 }

@@ -46,18 +46,13 @@ pub fn raise_file_limit() {
 
 /// Runs a daemon in this process until its last mount is gone. Calls `ready` once the first mount responds.
 pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
-    run_with(plan, &Extras::default(), ready)
-}
-
-/// Runs a daemon as [`run`] does, with further settings.
-pub fn run_with(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
     raise_file_limit();
     let options = MountOptions::parse(&plan.config.options).map_err(MountError::from)?;
     mounting::check_able(&options)?;
     check_may_create(&plan.config, &options)?;
-    distro::check(&plan.config, &extras.stores, &extras.composition)?;
+    distro::check(&plan.config, &plan.extras.stores, &plan.extras.composition)?;
     let point = mounting::reserve(&plan.target, options.nonempty)?;
-    let result = run_on(plan, extras, options, Some(&point), &mut |mut report, address| {
+    let result = run_on(plan, options, Some(&point), &mut |mut report, address| {
         if let Some(address) = address {
             report.notes.push(format!("listening on {address}"));
         }
@@ -72,13 +67,13 @@ pub fn run_with(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> 
 
 /// Runs a daemon without a mount, which serves clients until SIGTERM or SIGINT. Calls `ready` once it listens, with
 /// its address.
-pub fn serve(config: &Config, extras: &Extras, ready: &mut dyn FnMut(&Ready, SocketAddr)) -> Result<(), Failure> {
+pub fn serve(config: Config, extras: Extras, ready: &mut dyn FnMut(&Ready, SocketAddr)) -> Result<(), Failure> {
     raise_file_limit();
     let options = MountOptions::parse(&config.options).map_err(MountError::from)?;
-    check_may_create(config, &options)?;
-    distro::check(config, &extras.stores, &extras.composition)?;
-    let plan = Plan { target: "/".into(), source: String::new(), config: config.clone(), log_to_file: false };
-    run_on(&plan, extras, options, None, &mut |report, address| {
+    check_may_create(&config, &options)?;
+    distro::check(&config, &extras.stores, &extras.composition)?;
+    let plan = Plan { target: "/".into(), source: String::new(), config, extras, log_to_file: false };
+    run_on(&plan, options, None, &mut |report, address| {
         if let Some(address) = address {
             ready(&report, address);
         }
@@ -108,12 +103,12 @@ fn check_may_create(config: &Config, options: &MountOptions) -> Result<(), nexus
 /// Runs a daemon with its first mount at `point`, or with none.
 pub(super) fn run_on(
     plan: &Plan,
-    extras: &Extras,
     options: MountOptions,
     point: Option<&mounting::MountPoint>,
     ready: &mut dyn FnMut(Ready, Option<SocketAddr>),
 ) -> Result<(), Failure> {
     let _memory_limit = allocator::keep_within(plan.config.memory);
+    let extras = &plan.extras;
     let target = point.map(|point| &*point.target);
     if extras.server.is_some() && (options.subdir.is_some() || options.principal.is_some()) {
         let problem = "a server serves the whole volume: leave out subdir= and as=, and limit its clients with grants";
@@ -190,7 +185,7 @@ pub(super) fn run_on(
     if point.is_some_and(|point| point.cleared > 0) {
         notes.push("detached the mount that a dead daemon left behind".to_owned());
     }
-    serve_opened(plan, extras, Opened { volume, started, receiver, listeners, made, notes }, None, ready)
+    serve_opened(plan, Opened { volume, started, receiver, listeners, made, notes }, None, ready)
 }
 
 /// Locks the data directory. If its daemon has no mounts left, waits for that daemon to release it.

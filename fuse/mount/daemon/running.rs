@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use nexus::Volume;
-use nexus_server::{Extras, VolumeServer};
+use nexus_server::VolumeServer;
 
 use super::mounts::Mounts;
 use super::plan::Plan;
@@ -12,7 +12,6 @@ use super::runner::TaskRunner;
 /// The parts of a daemon that is serving.
 pub(super) struct Running<'a> {
     pub plan: &'a Plan,
-    pub extras: &'a Extras,
     pub volume: Arc<Volume>,
     pub mounts: Arc<Mounts>,
     pub server: Arc<VolumeServer>,

@@ -9,7 +9,7 @@ use nexus::Volume;
 use nexus::data_dir::Layout;
 use nexus_control::ControlSocket;
 use nexus_dashboard::http::{Endpoint, Snapshot};
-use nexus_server::{Extras, VolumeServer};
+use nexus_server::VolumeServer;
 
 use super::commands::MountCommands;
 use super::events::{self, Event};
@@ -51,7 +51,6 @@ fn serve_zone_owners(plan: &Plan, served: &Arc<Served>) -> Option<ControlSocket>
 /// Serves commands and clients until the daemon ends, and closes the volume. With `takeover`, the mounts are still paused.
 pub(super) fn serve_opened(
     plan: &Plan,
-    extras: &Extras,
     opened: Opened,
     mut takeover: Option<Takeover>,
     ready: &mut dyn FnMut(Ready, Option<SocketAddr>),
@@ -60,9 +59,9 @@ pub(super) fn serve_opened(
     let Started { mounts, first: mounted, signals } = started;
     let Listeners { shared, for_clients, http } = listeners;
     let commands = Arc::new(MountCommands { mounts: mounts.clone(), first: mounted.clone() });
-    let server = VolumeServer::start(mounts.served.clone(), mounts.runs.clone(), commands, &plan.config, extras);
+    let server = VolumeServer::start(mounts.served.clone(), mounts.runs.clone(), commands, &plan.config, &plan.extras);
     let runner = TaskRunner::new(&server, &mounts);
-    let running = Running { plan, extras, volume: volume.clone(), mounts: mounts.clone(), server, runner };
+    let running = Running { plan, volume: volume.clone(), mounts: mounts.clone(), server, runner };
     notes.extend(running.server.unmounted());
     let start_tasks = || volume.service_manager().set_runner(Some(running.runner.clone()));
     // A takeover may still fail, so its tasks start only once it is confirmed.

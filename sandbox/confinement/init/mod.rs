@@ -19,7 +19,7 @@ use crate::error::{Context, Error};
 use crate::mount_table::MountTable;
 use crate::network::HostNetwork;
 use crate::plan::Plan;
-use crate::{Extras, FuseMount, Sandbox, User, mounts, restrict, sys};
+use crate::{FuseMount, Sandbox, User, mounts, restrict, sys};
 
 pub use self::process::{Process, Task, exit_status, forwarded, signal_fd, take_pending};
 
@@ -66,8 +66,7 @@ impl Identity {
 /// What init gets from the supervisor.
 pub struct Init<'a> {
     pub sandbox: &'a Sandbox,
-    pub extras: &'a Extras,
-    /// From [`Extras::streams`].
+    /// From [`Sandbox::streams`].
     pub streams: Option<&'a [OwnedFd; 2]>,
     pub network: &'a HostNetwork,
     pub identity: Identity,
@@ -77,7 +76,7 @@ pub struct Init<'a> {
 impl Init<'_> {
     /// Runs in the new namespaces, and returns the command's exit status.
     pub fn main(&self) -> u8 {
-        let status = self.confine().and_then(|working_dirs| match self.extras.restart_init_as {
+        let status = self.confine().and_then(|working_dirs| match self.sandbox.restart_init_as {
             Some(name) => {
                 let Err(error) = restart::execute(name, &self.process, working_dirs);
                 Err(error).context("start the sandbox's first process again")
@@ -88,7 +87,7 @@ impl Init<'_> {
     }
 
     fn send_followed(&self, plan: &Plan) -> io::Result<()> {
-        if plan.followed.is_empty() && self.extras.build_directories.is_none() {
+        if plan.followed.is_empty() && self.sandbox.build_directories.is_none() {
             return Ok(());
         }
         let channel = self.process.channel;
@@ -138,7 +137,7 @@ impl Init<'_> {
 
         // No mount can appear any more, so the plan misses none.
         let table = MountTable::read().context("read the mount table")?;
-        let plan = Plan::new(sandbox, self.extras, self.network, &table, identity.is_root())?;
+        let plan = Plan::new(sandbox, self.network, &table, identity.is_root())?;
         let fuse =
             sandbox.fuse.as_ref().map(|fuse| mounts::open_fuse_device().map(|device| (fuse, device))).transpose()?;
         let mounts::Built { on_fuse, status_dir } = mounts::build(&plan, sandbox)?;
@@ -164,7 +163,7 @@ impl Init<'_> {
         }
         restrict::apply(plan.writable(), sandbox)?;
         if let Some(fuse) = &sandbox.fuse
-            && self.extras.build_directories.is_some()
+            && self.sandbox.build_directories.is_some()
         {
             self.send_stopped_calls(fuse)?;
         }

@@ -109,9 +109,4 @@ impl Version {
         let xattrs = xattrs.into_iter().map(|(name, value)| Xattr { name, value }).collect();
         Version { content: self.content.clone(), mode, uid, gid, xattrs, mtime: self.mtime }
     }
-
-    /// Whether mode, owner and extended attributes agree.
-    pub fn has_same_attributes(&self, other: &Version) -> bool {
-        self.mode == other.mode && self.uid == other.uid && self.gid == other.gid && self.xattrs == other.xattrs
-    }
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use nexus_client::notice::shell_word;
 use nexus_errors::CodedResult;
-use nexus_sandbox::{Extras, Resolved, Sandbox};
+use nexus_sandbox::{Resolved, Sandbox};
 use rustix::fs::FileType;
 
 use super::flags::Flags;
@@ -39,7 +39,6 @@ pub struct References<'a> {
     pub settings: &'a Settings,
     /// Where the view is.
     pub top: &'a Path,
-    pub extras: &'a Extras,
     pub flags: &'a Flags<'a>,
     pub machine: &'a Machine,
 }
@@ -91,11 +90,11 @@ impl References<'_> {
         let mut search = Search {
             of: self,
             private: machine
-                .all_canonical(sandbox.homes.iter().chain(&temporary).chain([&home]).chain(&self.extras.covered)),
+                .all_canonical(sandbox.homes.iter().chain(&temporary).chain([&home]).chain(&sandbox.covered)),
             home,
             stores: Stores::of_user(machine)?,
             shown: [
-                machine.all_canonical(readable.chain(self.extras.overlays.iter().map(|overlay| &overlay.dir))),
+                machine.all_canonical(readable.chain(sandbox.overlays.iter().map(|overlay| &overlay.dir))),
                 writable.clone(),
             ]
             .concat(),

@@ -13,7 +13,7 @@ fn plan(preset: &'static str, flags: &'static str, files: &[&str]) -> Plan {
 
 /// The files that have the hook.
 fn settings(plan: &Plan) -> String {
-    let files = plan.sandbox.copies.iter().chain(&plan.extras.added_files);
+    let files = plan.sandbox.copies.iter().chain(&plan.sandbox.added_files);
     files.map(|file| String::from_utf8_lossy(&file.content)).filter(|text| text.contains("nexus-prompt")).collect()
 }
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use nexus_control::PrivateFolder;
 use nexus_errors::CodedResult;
-use nexus_sandbox::Extras;
+use nexus_sandbox::is_system_path;
 
 use crate::machine::Machine;
 use crate::plan::Inputs;
@@ -116,7 +116,7 @@ impl<'a> Access<'a> {
     }
 
     pub fn is_system(&self, canonical: &Path) -> bool {
-        Extras::is_system_path(canonical) && !canonical.starts_with(&self.real_home)
+        is_system_path(canonical) && !canonical.starts_with(&self.real_home)
     }
 
     /// Whether this run can change a canonical path.

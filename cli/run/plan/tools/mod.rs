@@ -23,7 +23,7 @@ use std::path::PathBuf;
 
 use nexus_control::PrivateFolder;
 use nexus_errors::CodedResult;
-use nexus_sandbox::{Extras, Sandbox};
+use nexus_sandbox::{Overlay, Sandbox};
 
 use self::access::Access;
 pub(crate) use self::access::{is_in, is_shared_folder, secret_stores};
@@ -38,7 +38,10 @@ type Variables = BTreeMap<OsString, OsString>;
 #[derive(Default)]
 pub struct Tools {
     pub additions: Additions,
-    pub extras: Extras,
+    /// This and the next two become the fields of [`Sandbox`] with the same names.
+    pub overlays: Vec<Overlay>,
+    pub read_only: Vec<PathBuf>,
+    pub covered: Vec<PathBuf>,
     /// The folder of the overlays' layers.
     pub layers: PathBuf,
     /// A directory in the view that the command must be able to see, because a cache is mounted on it.

@@ -96,12 +96,12 @@ impl SecondPaths {
         let top = access.site.top();
         let mut secrets = access.stores.clone();
         // The sandbox finds where else these, and the mounts in them, are mounted.
-        tools.extras.covered.push(access.real_home.clone());
+        tools.covered.push(access.real_home.clone());
         if access.site.is_tracked() {
-            tools.extras.covered.push(top.to_owned());
+            tools.covered.push(top.to_owned());
         }
         let user = machine.host.stat(&access.home).map(|stat| stat.uid);
-        let mut shown = tools.extras.read_only.clone();
+        let mut shown = tools.read_only.clone();
         shown.extend(installations.trees.iter().cloned());
         for SecondPath { path, origin } in self.0 {
             let Some(stat) = machine.host.stat(&path) else { continue };
@@ -118,12 +118,12 @@ impl SecondPaths {
             } else if is_secret {
                 secrets.push(path);
             } else if !is_public && !path.starts_with(top) && !path.starts_with(&access.real_home) {
-                tools.extras.covered.push(path);
+                tools.covered.push(path);
             }
         }
         let is_named = |secret: &Path| machine.all_canonical(&access.policy.rules.read).iter().any(|it| it == secret);
         for secret in secrets {
-            if is_in(&secret, &tools.extras.read_only) || access.project.starts_with(&secret) || is_named(&secret) {
+            if is_in(&secret, &tools.read_only) || access.project.starts_with(&secret) || is_named(&secret) {
                 continue;
             }
             if secret.starts_with(top) && access.site.remote().is_none() {
@@ -135,7 +135,7 @@ impl SecondPaths {
                 // A cover would yield to the toolchain or the system around it.
                 tools.additions.hide.push(secret);
             } else {
-                tools.extras.covered.push(secret);
+                tools.covered.push(secret);
             }
         }
     }

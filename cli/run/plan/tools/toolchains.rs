@@ -60,12 +60,12 @@ pub fn add(
     shown.extend(found.paths.iter().cloned().chain(machine.program.clone()));
     let certificates = CERTIFICATE_VARIABLES.iter().filter_map(|name| env.get(OsStr::new(name))).map(PathBuf::from);
     shown.extend(certificates.filter(|path| access.showable(path).is_some()));
-    tools.extras.read_only = read_only_paths(access)?;
+    tools.read_only = read_only_paths(access)?;
     for dir in found.trees.iter().filter(|dir| !access.is_given(dir)) {
-        let is_inner = tools.extras.overlays.last().is_some_and(|outer| dir.starts_with(&outer.dir));
+        let is_inner = tools.overlays.last().is_some_and(|outer| dir.starts_with(&outer.dir));
         let is_personal = second_paths.is_private(dir, access) || is_environment(dir, access);
         let is_own = is_personal && is_own(dir, access);
-        if is_own && !is_inner && !is_in(dir, &tools.extras.read_only) {
+        if is_own && !is_inner && !is_in(dir, &tools.read_only) {
             add_overlay(dir, access, tools);
         }
         if is_personal {
@@ -75,7 +75,7 @@ pub fn add(
     for prefix in found.prefixes.iter().filter(|prefix| found.contains(&prefix.join("bin"))) {
         filter_activation(prefix, access, tools);
     }
-    if !tools.extras.overlays.is_empty() {
+    if !tools.overlays.is_empty() {
         tools.additions.creations.push(Creation::dir(tools.layers.clone()).private());
     }
     for (name, value) in &machine.env {
@@ -102,7 +102,7 @@ fn add_overlay(dir: &Path, access: &Access<'_>, tools: &mut Tools) {
     }
     // The start replaces the number if another run is using these layers.
     let layer = tools.layers.join("1").join(PrivateFolder::key(dir));
-    tools.extras.overlays.push(Overlay { dir: dir.to_owned(), layer });
+    tools.overlays.push(Overlay { dir: dir.to_owned(), layer });
 }
 
 /// What a flag or the preset's `install` names, and the preset's own program, so that an agent does not update itself.

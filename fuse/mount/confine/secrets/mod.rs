@@ -15,7 +15,7 @@ use nexus::config::Environment;
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_sandbox::relay::secrets::{Interceptor, PushRule, Roots, Secret, SecretValue, Settings};
-use nexus_sandbox::{Extras, Files, Sandbox, Shown};
+use nexus_sandbox::{Files, Sandbox, Shown};
 use nexus_services::api::{AllowedPush, Bundle, SecretRules};
 
 use self::source::Reader;
@@ -28,12 +28,7 @@ pub(super) const VARIABLE_PREFIX: &str = "NEXUS_SECRET_";
 pub type SecretSources = BTreeMap<String, SecretSource>;
 
 /// Reads the values. This comes last, since it checks what the sandbox shows.
-pub fn equip(
-    sandbox: &mut Sandbox,
-    extras: &mut Extras,
-    rules: &SecretRules,
-    sources: SecretSources,
-) -> CodedResult<()> {
+pub fn equip(sandbox: &mut Sandbox, rules: &SecretRules, sources: SecretSources) -> CodedResult<()> {
     if sandbox.network.is_empty() {
         return Err(error!(InvalidInput, "a secret needs network rules"));
     }
@@ -56,13 +51,13 @@ pub fn equip(
     tools::trust(sandbox, &roots, interceptor.authority_pem());
     tools::trust_in_java(sandbox, &roots, &interceptor);
     tools::configure_git(sandbox, rules);
-    extras.interceptor = Some(Arc::new(interceptor));
-    extras.restart_init_as = Some(super::PROCESS_NAME);
+    sandbox.interceptor = Some(Arc::new(interceptor));
+    sandbox.restart_init_as = Some(super::PROCESS_NAME);
 
     // A lasting home shows none of the user's files, but would count as a writable directory of the host.
-    let home_source = extras.home_source.take();
-    let shown = sandbox.explain_with(extras);
-    extras.home_source = home_source;
+    let home_source = sandbox.home_source.take();
+    let shown = sandbox.explain();
+    sandbox.home_source = home_source;
     let shown = shown.map_err(|problem| error!(InvalidInput, "{problem}"))?;
     let shown_at = |path: &Path| path.ancestors().find_map(|dir| shown.get(dir));
     if shown_at(tools::BUNDLE.as_ref()) != Some(&Shown::Copy) {
@@ -102,18 +97,18 @@ pub fn equip(
         }
     }
     for (name, value) in &sandbox.env {
-        check_lacks_values(extras, format!("the variable {}", printable(name)), value.as_bytes())?;
+        check_lacks_values(sandbox, format!("the variable {}", printable(name)), value.as_bytes())?;
     }
     // A stand-in in a copy could be written back over the user's login.
-    for copy in sandbox.copies.iter().chain(&extras.added_files) {
-        check_lacks_values(extras, printable(&copy.path), &copy.content)?;
+    for copy in sandbox.copies.iter().chain(&sandbox.added_files) {
+        check_lacks_values(sandbox, printable(&copy.path), &copy.content)?;
     }
     Ok(())
 }
 
 /// Checks something that the command gets. This comes after [`equip`].
-pub fn check_lacks_values(extras: &Extras, place: impl Display, content: &[u8]) -> CodedResult<()> {
-    if extras.interceptor.as_ref().is_some_and(|interceptor| interceptor.finds_value(content)) {
+pub fn check_lacks_values(sandbox: &Sandbox, place: impl Display, content: &[u8]) -> CodedResult<()> {
+    if sandbox.interceptor.as_ref().is_some_and(|interceptor| interceptor.finds_value(content)) {
         return Err(error!(InvalidInput, "the command could read the value of a secret in {place}")
             .hint("remove it there, or keep that from the command"));
     }
@@ -121,9 +116,9 @@ pub fn check_lacks_values(extras: &Extras, place: impl Display, content: &[u8]) 
 }
 
 /// Gives the command a script or context in `dir`, unless that has a value. This comes after [`equip`].
-pub fn add_bundle(sandbox: &mut Sandbox, extras: &Extras, dir: PathBuf, bundle: Bundle) -> CodedResult<()> {
+pub fn add_bundle(sandbox: &mut Sandbox, dir: PathBuf, bundle: Bundle) -> CodedResult<()> {
     for file in &bundle.0 {
-        check_lacks_values(extras, printable(&dir.join(&file.path.0)), &file.content.0)?;
+        check_lacks_values(sandbox, printable(&dir.join(&file.path.0)), &file.content.0)?;
     }
     let write = move |dir: &Path| super::write_bundle(&bundle, dir).map_err(|error| error.to_string());
     sandbox.files = Some(Files { dir, write: Box::new(write) });

@@ -22,7 +22,7 @@ pub(super) fn can_reopen(running: &Running<'_>) -> CodedResult<()> {
     for codec in stores.iter().map(|state| &state.store.place.coding).chain([&default]) {
         codec.keys().or_code(ErrorCode::InvalidInput)?;
     }
-    if let Some(server) = &running.extras.server {
+    if let Some(server) = &running.plan.extras.server {
         server.check_certificate()?;
     }
     Ok(())

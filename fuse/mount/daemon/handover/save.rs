@@ -114,12 +114,12 @@ pub(in crate::daemon) fn restart(
 
 /// The command of a daemon with the settings that this one has resolved.
 fn next_command(running: &Running<'_>) -> Command {
-    let (mut plan, mut extras) = launch::for_later_start(running.plan, running.extras);
+    let mut plan = launch::for_later_start(running.plan);
     plan.config.data = running.volume.path().to_owned();
-    if let Some((server, address)) = extras.server.as_mut().zip(running.server.clients().address()) {
+    if let Some((server, address)) = plan.extras.server.as_mut().zip(running.server.clients().address()) {
         server.address = address;
     }
-    launch::command(program::RUNNING.as_ref(), &plan, &extras, &[])
+    launch::command(program::RUNNING.as_ref(), &plan, &[])
 }
 
 fn pause(running: &Running<'_>, request: &RestartRequest, arguments: &[OsString]) -> CodedResult<Paused> {

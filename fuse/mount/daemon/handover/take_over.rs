@@ -17,7 +17,7 @@ use nexus_fuse_transport::Transport;
 use nexus_kernel::fs::FsOptions;
 use nexus_kernel::util::text::printable;
 use nexus_remote::SavedSession;
-use nexus_server::{Extras, gate};
+use nexus_server::gate;
 
 use super::state::State;
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
@@ -48,7 +48,7 @@ pub(in crate::daemon) struct Takeover {
 impl Takeover {
     /// Receives the previous daemon's state, opens the volume, and adopts the mounts, which stay paused. Updates `plan`
     /// to log where that daemon did.
-    pub fn begin(plan: &mut Plan, extras: &Extras) -> Result<(Takeover, Opened), Failure> {
+    pub fn begin(plan: &mut Plan) -> Result<(Takeover, Opened), Failure> {
         let connect = || program::parent_socket().and_then(|parent| Ok((program::receive::<Offer>(&parent)?, parent)));
         let (offer, parent) = connect().map_err(|error| Failure::System("reach the previous daemon", error))?;
         let is_fallback = offer.failure.is_some();
@@ -64,7 +64,7 @@ impl Takeover {
         }
         SUBSTITUTE_INOS.restore(&state.substitute_inos);
         plan.log_to_file = state.log_to_file;
-        let opened = takeover.open(plan, extras, state);
+        let opened = takeover.open(plan, state);
         // The log file is open only now.
         if let Some(failure) = &offer.failure {
             tracing::warn!("{failure}; the old binary goes on");
@@ -93,7 +93,7 @@ impl Takeover {
         }
     }
 
-    fn open(&mut self, plan: &Plan, extras: &Extras, state: State) -> Opened {
+    fn open(&mut self, plan: &Plan, state: State) -> Opened {
         let mut options = self.require(MountOptions::parse(&plan.config.options));
         let mut policy = options.room_policy(DiskFullPolicy::default());
         let mut verify_policy = options.verify_policy(nexus::content::VerifyPolicy::default());
@@ -113,9 +113,10 @@ impl Takeover {
         let dir = self.require(DataDir::inherit(&plan.config.data, self.require(state.lock.duplicate())));
         let (events, receiver) = self.require(startup::begin(plan, &dir));
         let signals = self.require(SignalWatch::start(events.clone()));
-        let listeners = self.want(startup::listen(extras, state.http, None)).unwrap_or_default();
+        let listeners = self.want(startup::listen(&plan.extras, state.http, None)).unwrap_or_default();
         let fs_options = FsOptions { atime: options.atime_policy(), read_only: state.read_only, caching_client: true };
-        let volume = Arc::new(self.require(Volume::resume(dir, &plan.config, &extras.stores, fs_options, &state.fs)));
+        let volume =
+            Arc::new(self.require(Volume::resume(dir, &plan.config, &plan.extras.stores, fs_options, &state.fs)));
         volume.cache_manager().set_disk_full_policy(policy);
         volume.fs().set_hard(options.hard == Some(true));
         volume.gc().set_verify_policy(verify_policy);

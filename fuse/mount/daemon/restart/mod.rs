@@ -2,8 +2,6 @@
 
 mod supervise;
 
-use nexus_server::Extras;
-
 pub use self::supervise::supervise;
 pub(crate) use self::supervise::{Daemons, keep_running};
 pub use super::events::RestartRequest;
@@ -14,8 +12,8 @@ use super::plan::Plan;
 use super::serving::serve_opened;
 
 /// Runs a daemon on the connections of the previous one.
-pub fn take_over(mut plan: Plan, extras: &Extras) -> Result<(), Failure> {
+pub fn take_over(mut plan: Plan) -> Result<(), Failure> {
     let _ = rustix::thread::set_name(c"nexus-fuse");
-    let (takeover, opened) = Takeover::begin(&mut plan, extras)?;
-    serve_opened(&plan, extras, opened, Some(takeover), &mut |_, _| ())
+    let (takeover, opened) = Takeover::begin(&mut plan)?;
+    serve_opened(&plan, opened, Some(takeover), &mut |_, _| ())
 }

@@ -5,7 +5,6 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use nexus_errors::{CodedError, CodedResult, Context};
-use nexus_server::Extras;
 
 use crate::daemon::launch::{self, Ready};
 use crate::daemon::logger;
@@ -44,7 +43,6 @@ pub(crate) trait Daemons {
 
 struct VolumeDaemons {
     plan: Plan,
-    extras: Extras,
 }
 
 impl Daemons for VolumeDaemons {
@@ -57,11 +55,11 @@ impl Daemons for VolumeDaemons {
     }
 
     fn command(&self, program: &Path) -> Command {
-        launch::command(program, &self.plan, &self.extras, if self.plan.log_to_file { &[] } else { &["--foreground"] })
+        launch::command(program, &self.plan, if self.plan.log_to_file { &[] } else { &["--foreground"] })
     }
 
     fn started(&mut self, first: &Ready) {
-        (self.plan, self.extras) = launch::for_later_start(&self.plan, &self.extras);
+        self.plan = launch::for_later_start(&self.plan);
         self.plan.target = first.target.clone();
     }
 
@@ -71,9 +69,9 @@ impl Daemons for VolumeDaemons {
 }
 
 /// Supervises daemons until one exits on purpose. Calls `ready` once the first has mounted the volume.
-pub fn supervise(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> CodedResult<ExitCode> {
-    nexus_server::distro::check(&plan.config, &extras.stores, &extras.composition)?;
-    keep_running(&mut VolumeDaemons { plan: plan.clone(), extras: extras.clone() }, ready)
+pub fn supervise(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> CodedResult<ExitCode> {
+    nexus_server::distro::check(&plan.config, &plan.extras.stores, &plan.extras.composition)?;
+    keep_running(&mut VolumeDaemons { plan: plan.clone() }, ready)
 }
 
 /// Like [`supervise`], for any kind of daemon.
