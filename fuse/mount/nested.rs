@@ -22,8 +22,6 @@ use crate::mounting::{
 /// A [`MountSet`] as the server sees it.
 pub struct NestedMounts {
     set: Arc<MountSet>,
-    /// A plain mount that is not in `set`.
-    standalone: Option<Location>,
     source: String,
     /// The options of the first mount.
     first_options: MountOptions,
@@ -45,13 +43,8 @@ impl FirstMount<'_> {
 }
 
 impl NestedMounts {
-    /// For `set`, whose first mount is `first` and has `options`.
-    pub fn new(set: Arc<MountSet>, first: Option<&Mounted>, options: &MountOptions) -> NestedMounts {
-        NestedMounts::like(set, first.map(FirstMount::of), options)
-    }
-
-    /// Like [`NestedMounts::new`], for a first mount that need not be served yet.
-    pub(crate) fn like(set: Arc<MountSet>, first: Option<FirstMount<'_>>, options: &MountOptions) -> NestedMounts {
+    /// For `set`, whose first mount is `first` and has `options`. It need not be served yet.
+    pub(crate) fn new(set: Arc<MountSet>, first: Option<FirstMount<'_>>, options: &MountOptions) -> NestedMounts {
         let zone_options = MountOptions {
             // Requests wait for other nodes, and must not block the requests behind them.
             transport: Some(Choice::Only(match first.map(|first| first.transport) {
@@ -64,23 +57,10 @@ impl NestedMounts {
         };
         NestedMounts {
             set,
-            standalone: None,
             source: first.map(|first| first.source).unwrap_or_default().to_owned(),
             first_options: options.clone(),
             zone_options: Mutex::new(zone_options),
         }
-    }
-
-    /// For the single plain mount of `volume` at `target`, which is in no set.
-    pub fn standalone(
-        volume: &Volume,
-        target: &Path,
-        mounted: Option<&Mounted>,
-        options: &MountOptions,
-    ) -> NestedMounts {
-        let set = Arc::new(MountSet::new(volume.fs().clone()));
-        let standalone = Some(plain_location(target, options, volume.fs()));
-        NestedMounts { standalone, ..NestedMounts::new(set, mounted, options) }
     }
 
     /// Returns the zones of `volume`, with the settings of the first mount.
@@ -136,7 +116,7 @@ impl Mounts for NestedMounts {
     }
 
     fn locations(&self) -> Vec<Location> {
-        self.set.locations().into_iter().chain(self.standalone.clone()).collect()
+        self.set.locations()
     }
 
     fn has_runs(&self) -> bool {

@@ -38,12 +38,9 @@ impl Connection {
     ///
     /// SIGSTKFLT, which Linux leaves unused, strikes the timeout at once. Unlike SIGKILL, it lets the sender wait until
     /// the command is dead.
-    pub fn exec(self, exec: &Exec, timeout: Option<Duration>) -> Result<u8, Error> {
-        self.exec_on(exec, timeout, None)
-    }
-
-    /// Runs a command as [`Connection::exec`] does. `pipes` replace its standard input and output.
-    pub fn exec_on(self, exec: &Exec, timeout: Option<Duration>, pipes: Option<[OwnedFd; 2]>) -> Result<u8, Error> {
+    ///
+    /// `pipes` replace its standard input and output.
+    pub fn exec(self, exec: &Exec, timeout: Option<Duration>, pipes: Option<[OwnedFd; 2]>) -> Result<u8, Error> {
         use Signal::*;
         supervisor::check_standard_streams()?;
         let forwarded = SigSet::from_iter([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGSTKFLT, SIGWINCH]);

@@ -34,17 +34,13 @@ mod tree;
 pub use ahead::{Counted, WorkAhead};
 pub use branch::Branch;
 pub use changes::{
-    BranchCommits, LineCounts, Revert, SavedVersion, force_undo, losses, merge_commits, redo, reftable_changes, revert,
-    saved_versions, unmerged_commits, unmerged_work,
-};
-pub use changes::{
-    Change, Diff, Filter, IsOpen, MergeOutcome, MergeRequest, MovedRef, UndoOutcome, UndoRequest, copy_commits,
-    finish_interrupted, merge, moved_refs, repositories, undo,
+    BranchCommits, Change, Diff, Filter, IsOpen, LineCounts, MergeOutcome, MergeRequest, MovedRef, Revert,
+    SavedVersion, UndoOutcome, UndoRequest, finish_interrupted, force_undo, losses, merge, merge_commits, redo,
+    reftable_changes, revert, saved_versions, undo, unmerged_commits, unmerged_work,
 };
 pub use disk::FileNumber;
 pub use disk::{ChangeClock, HostTraits, LINKED_GIT_DIR, shown_path};
 pub use fs::HostFs;
-pub use nexus_history::rules::git::objects::verify_commits;
 pub use plain_builds::{PlainBuilds, Refusal};
 pub use record::Budget;
 pub use record::{Span, evict_build_output, evict_superseded, superseded_bytes};

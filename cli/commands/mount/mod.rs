@@ -229,9 +229,7 @@ fn run_daemon(args: &MountArgs) -> ExitCode {
     let mut reporter = Reporter::begin_for(&args.target);
     reporter.keeps_stderr = args.foreground;
     let connected = link::connect().context("cannot reach the supervisor");
-    match connected
-        .and_then(|()| plan(args))
-        .and_then(|plan| run_here(args, plan, &mut |ready| reporter.ready(ready)))
+    match connected.and_then(|()| plan(args)).and_then(|plan| run_here(args, plan, &mut |ready| reporter.ready(ready)))
     {
         Ok(status) => status,
         Err(problem) => {

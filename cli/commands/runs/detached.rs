@@ -68,9 +68,9 @@ pub fn exec(args: &ExecArgs) -> CommandResult {
     let timeout = args.timeout.map(Duration::from_secs);
     let flag = (args.acp || args.no_acp).then_some(args.acp);
     let result = if detached::needs_acp_filter(&args.name, &args.command, flag)? {
-        nexus_run::with_acp_filter(|pipes| connection.exec_on(&exec, timeout, Some(pipes)))?
+        nexus_run::with_acp_filter(|pipes| connection.exec(&exec, timeout, Some(pipes)))?
     } else {
-        connection.exec(&exec, timeout)
+        connection.exec(&exec, timeout, None)
     };
     match result {
         Err(error @ Error::Path { .. }) => Err(error!(NotFound, "{error}")),

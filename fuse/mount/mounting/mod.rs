@@ -30,9 +30,9 @@ pub use options::{MountOptions, OptionError};
 pub(crate) use point::probe_entry;
 pub(crate) use point::reserve;
 pub use point::{Liveness, MountPoint, detach_if_dead, prepare, probe, through_parent};
-pub use serve::{MountSpec, Mounted, serve, serve_attached, serve_remote_on};
+pub use serve::{MountSpec, Mounted, serve, serve_remote_on};
 pub(crate) use serve::{adopt, adopt_remote, apply_options, serve_branch, serve_bucket, serve_remote};
-pub use set::{MountSet, VolumeMount, resolve_subdir};
+pub use set::{MountSet, VolumeMount};
 pub(crate) use set::{RunView, TaskView};
 pub(crate) use writers::PlainMountProbe;
 

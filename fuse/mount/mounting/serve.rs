@@ -513,19 +513,6 @@ fn remote_handler(
     (FuseHandler::succeeding(fs, None, view, handler_options, previous), view)
 }
 
-/// Mounts an attached bucket, served by `handler`, on the empty directory `target`.
-pub fn serve_attached(
-    source: &str,
-    target: &Path,
-    options: &MountOptions,
-    handler: Arc<dyn Handler>,
-    settings: &Settings,
-) -> Result<Mounted, MountError> {
-    let point = reserve(target, false)?;
-    let view = View { root: FileId::ROOT, owner: Ownership::default(), coherence: Coherence::Shared };
-    start(super::ATTACHED_TYPE, source.to_owned(), options, (point, view), handler, settings)
-}
-
 fn start(
     fs_type: &str,
     source: String,

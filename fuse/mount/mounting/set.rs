@@ -687,8 +687,3 @@ fn refusal(target: &Path, reason: CodedError) -> MountError {
 fn resolve_root(fs: &dyn FileSystem, path: &Path) -> Result<FileId, MountError> {
     find_root(fs, path).map_err(|error| MountError::Subdir { path: path.to_owned(), error })
 }
-
-/// The directory of the volume's own tree that `path` names. Symbolic links are not followed, nor zones entered.
-pub fn resolve_subdir(fs: &NexusFs, path: &Path) -> Result<FileId, MountError> {
-    resolve_root(fs, path)
-}

@@ -27,9 +27,7 @@ pub use diff::{Change, Diff};
 pub use filter::Filter;
 pub use line_counts::LineCounts;
 pub use losses::losses;
-pub use merge::commits::{
-    BranchCommits, MovedRef, copy_commits, merge_commits, moved_refs, repositories, unmerged_commits,
-};
+pub use merge::commits::{BranchCommits, MovedRef, merge_commits, unmerged_commits};
 pub use merge::{MergeOutcome, MergeRequest, merge, unmerged_work};
 pub use plan::IsOpen;
 pub use reftables::reftable_changes;

@@ -66,7 +66,7 @@ impl Mounts {
         events: Sender<Event>,
     ) -> Arc<Mounts> {
         let source = first.map_or_else(|| volume.path().to_string_lossy(), |first| first.source.into());
-        let nested = Arc::new(NestedMounts::like(set.clone(), first, options));
+        let nested = Arc::new(NestedMounts::new(set.clone(), first, options));
         let zones = nested.zones(volume.clone());
         let branches = BranchMounts::new(volume.clone(), set.clone(), &source, options);
         let history = Arc::new(HistoryCaches {

@@ -7,15 +7,14 @@ use std::sync::Arc;
 
 use nexus_errors::{CodedError, CodedResult};
 use nexus_history::rules::git::objects::{
-    self, GitFiles, HashKind, Link, MissingObjects, Numbered, ObjectId, ObjectKind, ObjectStore, PackFile, Presence,
-    Problem,
+    self, HashKind, Link, ObjectId, ObjectKind, ObjectStore, PackFile, Presence, Problem,
 };
 use nexus_history::rules::git::reftable;
 use nexus_history::rules::git::{refs, tips};
 use nexus_history::rules::path::{ancestors, entries_below, join, quoted, reported};
 use nexus_history::rules::undo::Policy;
-use nexus_history::rules::units::{GIT, has_git_layout};
-use nexus_history::rules::{FileStat, Files, Subtree};
+use nexus_history::rules::units::has_git_layout;
+use nexus_history::rules::{Files, Subtree};
 use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::{Error, Result};
 use rustix::fs::OFlags;
@@ -244,49 +243,4 @@ pub fn merge_commits(
         sides.copy(&all, new_recorder).map_err(failure)?;
     }
     Ok(all)
-}
-
-fn as_kernel_error(problem: Problem) -> Error {
-    match problem {
-        Problem::Object(objects::ObjectError::Kernel(error)) => error,
-        problem => Error::Io(problem.to_string()),
-    }
-}
-
-/// Returns the refs of the top directory's repository in which the branch `name` of a tree has other commits.
-pub fn moved_refs(tree: &Tree, name: &str) -> Result<Vec<MovedRef>> {
-    Sides::of(tree)?.find(GIT, name).map(|commits| commits.refs).map_err(as_kernel_error)
-}
-
-/// Copies `refs` to the top directory's repository, with the objects that it lacks for them.
-pub fn copy_commits(
-    tree: &Tree,
-    refs: &[MovedRef],
-    _missing: &MissingObjects,
-    new_recorder: &dyn Fn() -> Result<(Arc<Recorder>, PathBuf)>,
-) -> Result<()> {
-    let sides = Sides::of(tree)?;
-    let commits = sides.verify(BranchCommits { git_dir: GIT.to_vec(), refs: refs.to_vec(), missing: Vec::new() });
-    commits.and_then(|commits| sides.copy(&[commits], new_recorder)).map_err(as_kernel_error)
-}
-
-/// Returns the repository of a tree, and that of its directory without the branch.
-pub fn repositories(tree: &Tree) -> [Box<dyn GitFiles>; 2] {
-    [tree.clone(), tree.without_branch()].map(|tree| Box::new(Numbered::new(TopRepository(tree))) as _)
-}
-
-struct TopRepository(Tree);
-
-impl Files for TopRepository {
-    fn stat(&self, path: &[u8]) -> Result<Option<FileStat>> {
-        self.0.stat(&join(GIT, path))
-    }
-
-    fn names_in(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
-        self.0.names_in(&join(GIT, dir))
-    }
-
-    fn read_at(&self, path: &[u8], offset: u64, len: u64) -> Result<Vec<u8>> {
-        self.0.read_at(&join(GIT, path), offset, len)
-    }
 }

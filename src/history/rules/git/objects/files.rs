@@ -7,29 +7,18 @@ use nexus_kernel::{Error, Ino, Result};
 use crate::rules::Files;
 
 /// The files of a git directory. Paths start there, and no symbolic link is followed.
-pub trait GitFiles {
-    /// Returns the number by which a regular file is read, if there is one.
-    fn find(&self, path: &[u8]) -> Result<Option<Ino>>;
-    /// Returns the names in a directory, or none if it is missing.
-    fn names(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>>;
-    /// Returns `len` bytes of a file, or fewer at its end.
-    fn read(&self, file: Ino, offset: u64, len: usize) -> Result<Vec<u8>>;
-}
-
-/// Gives numbers to the files of a git directory.
-pub struct Numbered<F> {
-    files: F,
+pub struct GitFiles<'a> {
+    files: &'a dyn Files,
     paths: RefCell<Vec<Vec<u8>>>,
 }
 
-impl<F> Numbered<F> {
-    pub fn new(files: F) -> Numbered<F> {
-        Numbered { files, paths: RefCell::default() }
+impl<'a> GitFiles<'a> {
+    pub fn new(files: &'a dyn Files) -> GitFiles<'a> {
+        GitFiles { files, paths: RefCell::default() }
     }
-}
 
-impl<F: Files> GitFiles for Numbered<F> {
-    fn find(&self, path: &[u8]) -> Result<Option<Ino>> {
+    /// Returns the number by which a regular file is read, if there is one.
+    pub fn find(&self, path: &[u8]) -> Result<Option<Ino>> {
         if self.files.size_of(path)?.is_none() {
             return Ok(None);
         }
@@ -38,11 +27,13 @@ impl<F: Files> GitFiles for Numbered<F> {
         Ok(Some(Ino(paths.len() as u64 - 1)))
     }
 
-    fn names(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
+    /// Returns the names in a directory, or none if it is missing.
+    pub fn names(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
         self.files.names_in(dir)
     }
 
-    fn read(&self, file: Ino, offset: u64, len: usize) -> Result<Vec<u8>> {
+    /// Returns `len` bytes of a file, or fewer at its end.
+    pub fn read(&self, file: Ino, offset: u64, len: usize) -> Result<Vec<u8>> {
         self.files.read_at(self.paths.borrow().get(file.0 as usize).ok_or(Error::NotFound)?, offset, len as u64)
     }
 }

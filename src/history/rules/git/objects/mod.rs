@@ -11,7 +11,6 @@ mod transfer;
 use nexus_errors::{CodedError, ErrorCode};
 
 pub use self::dropped::dropped_objects;
-pub use self::files::{GitFiles, Numbered};
 pub use self::object::{HashKind, Link, Object, ObjectError, ObjectId, ObjectKind, Result};
 pub use self::store::ObjectStore;
 pub use self::transfer::{PackFile, missing_from, missing_objects, pack_in_memory, write_pack};
@@ -76,33 +75,4 @@ impl<'a> Presence<'a> {
     pub fn lacks(&self, hex: &[u8]) -> bool {
         !self.borrows_objects && hex.iter().any(|digit| *digit != b'0') && self.contains(hex) == Some(false)
     }
-}
-
-/// The objects that a repository lacks.
-#[derive(Default)]
-pub struct MissingObjects {
-    /// The path that each has in a git directory, unless it is packed.
-    pub loose_paths: Vec<Vec<u8>>,
-    /// How many of them are commits.
-    pub commits: u64,
-}
-
-/// Verifies that `source` has all that `target` lacks of the commits `tips`, which are in hexadecimal.
-pub fn verify_commits<'a>(
-    source: Box<dyn GitFiles + 'a>,
-    target: Box<dyn GitFiles + 'a>,
-    tips: &[&[u8]],
-) -> nexus_errors::CodedResult<MissingObjects> {
-    let is_long = tips.first().is_some_and(|tip| tip.len() == 2 * HashKind::Sha256.id_bytes());
-    let hash = if is_long { HashKind::Sha256 } else { HashKind::Sha1 };
-    let verify = || {
-        let ids = tips.iter().map(|tip| ObjectId::from_hex(hash, tip).ok_or(ObjectError::Damaged("a ref")));
-        let ids = ids.collect::<object::Result<Vec<_>>>()?;
-        transfer::missing_objects(&ObjectStore::of(source, hash)?, &ObjectStore::of(target, hash)?, &ids)
-    };
-    let missing = verify().map_err(Problem::Object).map_err(|problem| CodedError::new(problem.code(), problem))?;
-    Ok(MissingObjects {
-        loose_paths: missing.iter().map(|link| store::loose_path(&link.id)).collect(),
-        commits: missing.iter().filter(|link| link.kind == ObjectKind::Commit).count() as u64,
-    })
 }

@@ -18,12 +18,12 @@ const MIN_CHUNK_BYTES: usize = 512;
 const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 pub struct Reader<'a> {
-    pub files: Box<dyn GitFiles + 'a>,
+    pub files: GitFiles<'a>,
     work_bytes: Cell<u64>,
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(files: Box<dyn GitFiles + 'a>) -> Reader<'a> {
+    pub fn new(files: GitFiles<'a>) -> Reader<'a> {
         Reader { files, work_bytes: Cell::new(0) }
     }
 

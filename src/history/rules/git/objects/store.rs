@@ -2,11 +2,11 @@
 
 use nexus_kernel::Ino;
 
-use super::files::{GitFiles, Numbered};
+use super::files::GitFiles;
 use super::object::{HashKind, Object, ObjectError, ObjectId, ObjectKind, Result};
 use super::pack::Pack;
 use super::reader::Reader;
-use crate::rules::{Files, Subtree};
+use crate::rules::Files;
 
 /// Git repacks a repository that has 50.
 const MAX_PACKS: usize = 4096;
@@ -33,11 +33,7 @@ struct Header {
 
 impl<'a> ObjectStore<'a> {
     pub fn open(git_dir: &'a dyn Files, hash: HashKind) -> Result<ObjectStore<'a>> {
-        ObjectStore::of(Box::new(Numbered::new(Subtree { files: git_dir, dir: b"" })), hash)
-    }
-
-    pub fn of(files: Box<dyn GitFiles + 'a>, hash: HashKind) -> Result<ObjectStore<'a>> {
-        let reader = Reader::new(files);
+        let reader = Reader::new(GitFiles::new(git_dir));
         let mut packs = Vec::new();
         for name in reader.files.names(b"objects/pack")? {
             let Some(stem) = name.strip_suffix(b".idx") else { continue };
@@ -105,7 +101,7 @@ impl<'a> ObjectStore<'a> {
 }
 
 /// Where an object is in a git directory, unless it is packed.
-pub fn loose_path(id: &ObjectId) -> Vec<u8> {
+fn loose_path(id: &ObjectId) -> Vec<u8> {
     let mut name = id.to_string();
     name.insert(2, '/');
     format!("objects/{name}").into_bytes()
