@@ -292,7 +292,7 @@ impl NativeFs {
         py: Python<'py>,
         name: String,
         arguments: MergeArguments,
-    ) -> PyResult<(Object<'py>, Vec<String>, Vec<KindAndText>)> {
+    ) -> PyResult<(Object<'py>, Vec<KindAndText>)> {
         let MergeArguments { filter, prefer, markers, dry_run, again } = arguments;
         let prefer = match prefer.as_deref() {
             None => None,
@@ -304,7 +304,7 @@ impl NativeFs {
         };
         let options = MergeOptions { filter: filter.into(), prefer, dry_run, again, markers };
         let merged = self.on_history(py, move |fs| fs.merge(&name, &options))?;
-        let typed_notes = merged.typed_notes.iter().map(|note| (note.kind.as_str(), note.text.clone())).collect();
-        Ok((results::changes(py, &merged)?, merged.notes, typed_notes))
+        let notes = merged.typed_notes.iter().map(|note| (note.kind.as_str(), note.text.clone())).collect();
+        Ok((results::changes(py, &merged)?, notes))
     }
 }

@@ -199,7 +199,7 @@ class Fs(Tree):
         Raises:
             MergeConflictError: Conflicts remain, and nothing has been changed.
         """
-        result, notes, typed_notes = self._native.merge(
+        result, notes = self._native.merge(
             name,
             {
                 "filter": {"paths": _selected(paths), "exclude": exclude, "all": all},
@@ -210,7 +210,7 @@ class Fs(Tree):
             },
         )
         if not result.conflicts and not dry_run:
-            _half_written.warn(name, _notes.classify(notes, typed_notes))
+            _half_written.warn(name, [_notes.Note(*note) for note in notes])
         if result.conflicts and not dry_run:
             first, *others = result.conflicts
             where = f"{first.path!r} and {len(others)} more" if others else repr(first.path)

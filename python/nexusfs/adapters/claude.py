@@ -7,7 +7,6 @@ also covers what Bash and sub-agents change.
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import os
 import re
 import shlex
@@ -179,9 +178,7 @@ class ClaudeSandbox(AsyncSandbox):
         # The notice that a background task has ended is no prompt.
         if event["hook_event_name"] == "UserPromptSubmit" and not event["prompt"].startswith("<task-notification>"):
             try:
-                # A subclass that was written for release 0.2.0 takes no label.
-                labels = [event["prompt"]] if inspect.signature(self.checkpoint).parameters else []
-                checkpoint = await self.checkpoint(*labels)
+                checkpoint = await self.checkpoint(event["prompt"])
                 self.prompts.append(Prompt(event["prompt"], event["session_id"], checkpoint))
             except OSError as error:
                 # After an exception, Claude Code would go on with a prompt that cannot be undone by itself.

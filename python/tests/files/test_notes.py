@@ -1,4 +1,4 @@
-"""The kinds of the notes of a diff or merge, also from servers that send none."""
+"""The kinds of the notes of a diff or merge."""
 
 import pytest
 
@@ -6,25 +6,9 @@ from nexusfs import HalfWrittenWarning, _half_written, _notes
 
 pytestmark = pytest.mark.filterwarnings("error")
 
-RELEASED_WORDING = {
-    "open_on_client": '"a" may be half written: open for writing on a client',
-    "open_in_mount": '"a" may be half written: open for writing in a mount or run',
-    "write_interrupted": '"a" may be half written: the writer was killed, or a write has failed',
-    "session_lost": 'b is incomplete: "a" may be half written: open for writing when a client\'s session was lost. '
-    "A merge will need --accept-incomplete",
-    "client_silent": "b may lack changes: its client does not answer",
-    "other": '".gitignore" is too large',
-}
-
 
 def typed(kind, text):
     return _notes.from_json({"notes": [text], "typed_notes": [{"kind": kind, "text": text}]})
-
-
-@pytest.mark.parametrize("rest", [{}, {"typed_notes": []}])
-def test_the_notes_of_an_older_server_are_recognised_by_their_wording(rest):
-    notes = _notes.from_json({"notes": list(RELEASED_WORDING.values()), **rest})
-    assert notes == list(RELEASED_WORDING.items())
 
 
 @pytest.mark.parametrize("kind", ["open_in_mount", "write_interrupted", "session_lost"])
@@ -41,4 +25,4 @@ def test_a_file_that_is_open_on_a_client_is_described_without_a_warning():
 
 @pytest.mark.parametrize("kind", ["other", "of_a_later_release"])
 def test_the_wording_does_not_override_a_kind(kind):
-    assert _half_written.describe(typed(kind, RELEASED_WORDING["write_interrupted"])) is None
+    assert _half_written.describe(typed(kind, '"a" may be half written: the writer was killed')) is None

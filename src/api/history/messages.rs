@@ -283,10 +283,8 @@ pub struct ScheduleStatus {
     #[serde(flatten)]
     pub times: ScheduleTimes,
     /// The most content that its snapshots may hold.
-    #[serde(default)]
     pub max_size_bytes: Option<u64>,
     /// How many of the newest stay, whatever their age and size.
-    #[serde(default)]
     pub keep_at_least: u32,
 }
 
@@ -332,13 +330,10 @@ pub struct BranchStatus {
     /// Whether it is mounted read-only.
     pub read_only: bool,
     /// The user or agent that has created it, unless the volume's owner has.
-    #[serde(default)]
     pub creator: Option<String>,
     /// When it expires, in seconds since the Unix epoch.
-    #[serde(default)]
     pub expires: Option<i64>,
     /// Why it may lack changes that a client has reported as done.
-    #[serde(default)]
     pub incomplete: Option<String>,
 }
 
@@ -368,7 +363,7 @@ pub struct ChangeReport {
     /// Warnings about ignore rules that could not be read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// The notes of a diff or merge in a volume, with their kinds. Releases up to 0.4.0 send none.
+    /// The notes of a diff or merge in a volume, with their kinds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub typed_notes: Vec<TypedNote>,
     /// The branch's git commits that a merge has left out.
@@ -533,13 +528,6 @@ mod tests {
     fn report_with(key: &str, value: Value) -> ChangeReport {
         let report = json!({ "changes": [], "conflicts": [], "resolved": [], "left_out": [], key: value });
         serde_json::from_value(report).unwrap()
-    }
-
-    #[test]
-    fn the_notes_of_an_earlier_release_have_no_kinds() {
-        let report = report_with("notes", json!(["text"]));
-        assert_eq!(report.notes, ["text"]);
-        assert!(report.typed_notes.is_empty());
     }
 
     #[test]

@@ -56,7 +56,7 @@ pub struct Changes {
     pub undo: Option<String>,
     /// The warnings of a merge.
     pub notes: Vec<String>,
-    /// The warnings with their kinds. A server of release 0.4.0 or earlier sends none.
+    /// The warnings with their kinds.
     pub typed_notes: Vec<TypedNote>,
 }
 
