@@ -139,8 +139,7 @@ fn run_restart_step(args: &[OsString]) -> Option<CommandResult> {
         Cli { command: Command::Mount(args), server, .. } if !server.server.is_empty() => {
             mount::remote_plan(&args, &server).map(|plan| NextDaemon::Client(Box::new(plan)))
         }
-        Cli { command: Command::Mount(args), .. } => mount::plan(&args)
-            .map(|plan| NextDaemon::Volume(Box::new(plan))),
+        Cli { command: Command::Mount(args), .. } => mount::plan(&args).map(|plan| NextDaemon::Volume(Box::new(plan))),
         _ => Err(error!(InvalidInput, "expected the arguments of `mount`")),
     };
     Some(match args.get(1)?.to_str()? {

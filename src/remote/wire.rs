@@ -13,7 +13,7 @@ pub use nexus_proto::fs as pb;
 pub use pb::error::Code;
 pub use pb::request::Operation;
 
-/// The header of a reply in which a server warns of the client's token. Older clients ignore it.
+/// The header of a reply in which a server warns of the client's token.
 pub(crate) const WARNING_HEADER: &str = "nexus-warning";
 /// The most content in one read or write.
 pub const MAX_DATA_BYTES: usize = 1 << 20;

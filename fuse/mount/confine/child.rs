@@ -1,6 +1,5 @@
 //! The child process: builds the sandbox of one command, and waits for that to end.
 
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, Write};
 use std::os::fd::{AsFd, OwnedFd};

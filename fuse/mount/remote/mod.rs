@@ -13,10 +13,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nexus_control::{Client, MAX_REQUEST_BYTES, socket};
-use nexus_errors::{CodedResult, error};
+use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_remote::DelegationStatus;
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use crate::mounting::table::{self, Entry};
 pub use daemon::run_leaving_mount;
@@ -61,8 +62,17 @@ pub struct Info {
     pub workspace: Option<String>,
     /// The state of the delegation, if the mount asks for one.
     pub delegation: Option<DelegationStatus>,
-    /// False for a daemon of release 0.1.0, which cannot restart.
+    /// Always true. Without it, the `restart` command of 0.5.0 refuses the daemon.
     pub can_restart: bool,
+}
+
+impl Info {
+    /// Fields are only ever added, so a reply that lacks one is from an old release.
+    fn from_reply(reply: Map<String, Value>) -> CodedResult<Info> {
+        serde_json::from_value(reply.into()).map_err(|_| {
+            error!(Unsupported, "it is older than 0.5.0").hint("unmount, and mount again with this release")
+        })
+    }
 }
 
 /// A connection on which a client daemon says, as it exits, whether its server has all changes.
@@ -105,7 +115,8 @@ impl RemoteMount {
 
     /// Asks the client daemon for its state.
     pub fn info(&self) -> CodedResult<Info> {
-        self.ask(relay::INFO_REQUEST, |line, _| Ok(serde_json::from_slice(line)?))
+        let reply = self.ask(relay::INFO_REQUEST, |line, _| Ok(serde_json::from_slice(line)?))?;
+        Info::from_reply(reply).with_context(|| format!("cannot ask the daemon of {}", printable(&self.entry.target)))
     }
 
     /// What the server wants the user to know, such as that the branch is about to expire.
@@ -146,5 +157,25 @@ impl RemoteMount {
             false => Err(error!(PermissionDenied, "{} belongs to another user", printable(&self.entry.target))
                 .hint("give --server and --token-file to reach its server")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_client_daemon_whose_state_lacks_fields_is_refused_with_the_way_to_upgrade() {
+        let reply = json!({
+            "pid": 7, "subdir": "/", "server": "hub:7421", "principal": "user:ann", "problem": null, "reconnects": 0,
+            "requests": 1, "is_read_only": false, "is_mounted": true,
+        });
+        let mut reply = reply.as_object().unwrap().clone();
+        let refusal = Info::from_reply(reply.clone()).unwrap_err().to_string();
+        assert!(refusal.contains("older than 0.5.0") && refusal.contains("mount again"), "{refusal}");
+        reply.insert("can_restart".into(), true.into());
+        assert_eq!(Info::from_reply(reply).unwrap().pid, 7);
     }
 }

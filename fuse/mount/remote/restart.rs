@@ -26,9 +26,9 @@ use crate::daemon::run::Event;
 use crate::mounting::{self, Mounted, SavedConnection, link};
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::{Handover, Offer};
-use crate::restart::{OLDEST_VERSION, Outcome, Restarted, VERSION, now, program, send};
+use crate::restart::{Outcome, Restarted, now, program, send};
 
-/// All that a daemon passes to the next, which may be of a later release: see [`VERSION`].
+/// All that a daemon passes to the next, which may be of a later release: see [`crate::restart::VERSION`].
 #[derive(Serialize, Deserialize)]
 struct State {
     connection: SavedConnection,
@@ -135,10 +135,7 @@ impl Takeover {
         let parent = program::parent_socket()?;
         let offer: Offer = program::receive(&parent)?;
         let takeover = Takeover { parent, gate: gate::close(Instant::now()) };
-        let state: State = takeover.require(match offer.version {
-            OLDEST_VERSION..=VERSION => Descriptor::try_from(offer.state).and_then(|state| state.load()),
-            other => Err(io::Error::other(format!("it cannot read version {other} of the daemon's state"))),
-        });
+        let state: State = takeover.require(offer.load_state());
         program::set_installed(offer.installed.0);
         takeover.require(state.supervisor.as_ref().map_or(Ok(()), link::restore));
         let plan = Plan { log: state.log.map(|log| log.0), ..plan };

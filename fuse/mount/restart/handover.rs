@@ -13,6 +13,7 @@ use std::time::Duration;
 use nexus_control::RawPath;
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::descriptor::Descriptor;
@@ -49,6 +50,14 @@ pub struct Offer {
     pub installed: RawPath,
     /// Why the new binary failed, if this is the old one. That goes on with whatever it can restore.
     pub failure: Option<String>,
+}
+
+impl Offer {
+    /// Reads the previous daemon's state.
+    pub fn load_state<T: DeserializeOwned>(&self) -> CodedResult<T> {
+        super::program::check_version(self.version)?;
+        Ok(Descriptor::try_from(self.state)?.load()?)
+    }
 }
 
 impl Handover {

@@ -18,8 +18,9 @@ pub const FAILED_STATUS: i32 = 70;
 /// The version of all that one daemon passes to the next: state, messages, arguments and the mount helper's protocol.
 /// A release must accept the version of the release before it.
 pub const VERSION: u32 = 2;
-/// The oldest version that this build accepts. Its state has no buckets, runs or sessions.
-pub const OLDEST_VERSION: u32 = 1;
+/// The major and minor number of the oldest release that can hand over to this one. [`VERSION`] does not tell, because
+/// a new field needs no new version.
+const OLDEST_RELEASE: (u32, u32) = (0, 5);
 
 /// The report of a successful restart.
 #[derive(Serialize, Deserialize)]
@@ -34,7 +35,7 @@ pub struct Restarted {
     pub warnings: Vec<String>,
 }
 
-/// What `nexus-fuse restart` is told. The error is only text, because the released commands reject anything more.
+/// What `nexus-fuse restart` is told. The error is only text, because a 0.5.0 command rejects anything more.
 pub type Outcome = Result<Restarted, String>;
 
 /// A time that processes can compare.

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
@@ -19,6 +19,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use nexus_server::mountinfo as table;
+
+use super::{OLDEST_RELEASE, VERSION};
 
 /// The first argument of a process that only says whether it accepts a version and the further arguments.
 pub const PROBE_FLAG: &str = "--can-take-over";
@@ -58,7 +60,7 @@ pub fn check(path: &Path, arguments: &[OsString], timeout: Duration) -> CodedRes
         if file.mode() & 0o002 != 0 || ![0, rustix::process::geteuid().as_raw(), running.uid()].contains(&file.uid()) {
             return Err(error!(PermissionDenied, "another user can change it"));
         }
-        Candidate::start(Command::new(path).arg(PROBE_FLAG).args(arguments))?.ask::<()>(&super::VERSION, timeout)
+        Candidate::start(Command::new(path).arg(PROBE_FLAG).args(arguments))?.ask::<()>(&VERSION, timeout)
     };
     check().with_context(|| format!("{} cannot take over", printable(path)))
 }
@@ -74,7 +76,7 @@ impl Candidate {
         let (socket, theirs) = UnixStream::pair()?;
         let spawned = command.arg0("nexus-fuse").process_group(0).stdin(OwnedFd::from(theirs)).spawn();
         // Closes this process's copy of the child's end.
-        command.stdin(std::process::Stdio::null());
+        command.stdin(Stdio::null());
         Ok(Candidate { child: Some(spawned?), socket })
     }
 
@@ -124,10 +126,79 @@ pub fn receive<T: DeserializeOwned>(socket: &UnixStream) -> io::Result<T> {
 /// Responds to [`check`]. `parsed` says whether the arguments are valid.
 pub fn answer_probe(parsed: CodedResult<()>) -> io::Result<()> {
     let socket = parent_socket()?;
-    let accepted = match receive(&socket)? {
-        super::OLDEST_VERSION..=super::VERSION => parsed,
-        other => Err(error!(Unsupported, "it cannot read version {other} of the daemon's state")
-            .hint("unmount, and mount again")),
-    };
-    super::send(&socket, &accepted.map_err(|error| error.to_string()))
+    // The daemon has made the socket, whereas this process's parent may be a script.
+    let daemon = rustix::net::sockopt::socket_peercred(&socket)?.pid;
+    answer_daemon(&socket, Command::new(format!("/proc/{}/exe", daemon.as_raw_nonzero())).arg0("nexus-fuse"), parsed)
+}
+
+/// A daemon asks before it pauses its mounts, so after a refusal it goes on unchanged. `program` runs its binary.
+fn answer_daemon(socket: &UnixStream, program: &mut Command, parsed: CodedResult<()>) -> io::Result<()> {
+    let version = receive(socket)?;
+    let accepted = check_release(program).and(check_version(version)).and(parsed);
+    super::send(socket, &accepted.map_err(|error| error.to_string()))
+}
+
+/// Refuses a program that says that it is too old. One that does not say may try: if its state cannot be read, it
+/// takes its mounts back.
+fn check_release(program: &mut Command) -> CodedResult<()> {
+    let printed = program.arg("--version").stdin(Stdio::null()).output().map(|output| output.stdout);
+    let printed = String::from_utf8_lossy(printed.as_deref().unwrap_or_default());
+    let Some(release) = printed.trim().strip_prefix("nexus-fuse ") else { return Ok(()) };
+    let mut numbers = release.split('.').map(str::parse::<u32>);
+    if let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next())
+        && (major, minor) < OLDEST_RELEASE
+    {
+        let oldest = format!("{}.{}.0", OLDEST_RELEASE.0, OLDEST_RELEASE.1);
+        return Err(error!(Unsupported, "the daemon is version {}, which is older than {oldest}", printable(release))
+            .hint(format!(
+                "upgrade it to {oldest} first, one release at a time, or stop it and start this release on the same data"
+            )));
+    }
+    Ok(())
+}
+
+pub(super) fn check_version(version: u32) -> CodedResult<()> {
+    if version != VERSION {
+        return Err(error!(Unsupported, "it cannot read version {version} of the daemon's state")
+            .hint("unmount, and mount again"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The answer that a daemon gets, which sends `version` and whose program runs `script`.
+    fn probe(version: u32, script: &str, parsed: CodedResult<()>) -> Result<(), String> {
+        let (daemon, candidate) = UnixStream::pair().unwrap();
+        crate::restart::send(&daemon, &version).unwrap();
+        answer_daemon(&candidate, Command::new("sh").args(["-c", script]), parsed).unwrap();
+        receive(&daemon).unwrap()
+    }
+
+    #[test]
+    fn a_daemon_older_than_0_5_0_is_refused_with_the_way_to_upgrade() {
+        for (version, release) in [(1, "0.1.0"), (2, "0.2.0"), (2, "0.4.0")] {
+            let bad_flag = Err(error!(InvalidInput, "unknown flag"));
+            let refusal = probe(version, &format!("echo nexus-fuse {release}"), bad_flag).unwrap_err();
+            assert!(refusal.starts_with(&format!("the daemon is version {release}")), "{refusal}");
+            assert!(refusal.contains("upgrade it to 0.5.0 first"), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn a_daemon_from_0_5_0_on_or_of_an_unknown_release_may_hand_over() {
+        for release in ["0.5.0", env!("CARGO_PKG_VERSION"), "0.10.0", "1.0.0"] {
+            assert_eq!(probe(2, &format!("echo nexus-fuse {release}"), Ok(())), Ok(()), "{release}");
+        }
+        assert_eq!(probe(2, "exit 1", Ok(())), Ok(()));
+    }
+
+    #[test]
+    fn another_version_of_the_state_and_bad_arguments_are_refused() {
+        let script = "echo nexus-fuse 0.7.0";
+        assert!(probe(VERSION + 1, script, Ok(())).unwrap_err().contains("cannot read version"));
+        assert_eq!(probe(VERSION, script, Err(error!(InvalidInput, "unknown flag"))), Err("unknown flag".to_owned()));
+    }
 }

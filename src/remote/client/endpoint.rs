@@ -30,6 +30,10 @@ use crate::wire::{FRAME_BYTES, KEEPALIVE, MAX_REPLY_BYTES, WARNING_HEADER, WINDO
 /// How long connecting to one address may take, with the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// What is said of a server that a rolling upgrade does not reach.
+pub(super) const TOO_OLD: &str = "is older than 0.5.0: upgrade it to 0.5.0 first, one release at a time, or stop it and \
+    start this release on the same data";
+
 /// A server, or a daemon on this machine.
 #[derive(Clone)]
 pub enum Endpoint {

@@ -63,7 +63,6 @@ struct SavedOpen {
     is_dirty: bool,
     owners: Vec<LockOwner>,
     is_lost: bool,
-    #[serde(default)]
     is_interrupted: bool,
 }
 

@@ -17,7 +17,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 
 use super::ConnectOptions;
-use super::endpoint::{ConnectError, ConnectErrorKind, Dialer, most_telling, new_runtime};
+use super::endpoint::{ConnectError, ConnectErrorKind, Dialer, TOO_OLD, most_telling, new_runtime};
 use super::state::{Answer, Pending, State};
 use crate::Workspace;
 use crate::wire::pb;
@@ -312,7 +312,6 @@ impl Shared {
         let failed = |status| ConnectError::of_status(&name, &status);
         let (sender, outgoing) = tokio::sync::mpsc::unbounded_channel();
         let (sent, hello) = (Instant::now(), self.state.lock().hello(&self.wanted));
-        let asked = hello.workspace.clone().unwrap_or_default();
         let _ = sender.send(pb::ClientMessage { body: Some(Body::Hello(hello)) });
         let call = client.session(dialer.request(UnboundedReceiverStream::new(outgoing)));
         let mut messages = call.await.map_err(failed)?.into_inner();
@@ -323,9 +322,7 @@ impl Shared {
         let mut state = self.state.lock();
         let opened = welcome.workspace.as_ref().map(|opened| opened.id.clone()).unwrap_or_default();
         let problem = match &state.workspace_id {
-            _ if !welcome.knows_workspaces && asked != pb::Workspace::default() => {
-                Some("is of release 0.1.0, which serves no branches, snapshots, delegations or runs: upgrade it")
-            }
+            _ if !welcome.knows_workspaces => Some(TOO_OLD),
             Some(id) if *id != opened => Some("would show other files than before: mount again to see them"),
             _ => None,
         };
@@ -391,5 +388,112 @@ impl Shared {
                 None => self.new_batch.notified().await,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use pb::file_system_server::{FileSystem, FileSystemServer};
+    use tokio_stream::{Stream, StreamExt};
+    use tonic::{Request, Response, Status};
+    use tower_service::Service;
+
+    use super::*;
+    use crate::{Endpoint, RemoteFs};
+
+    type Replies<T> = std::pin::Pin<Box<dyn Stream<Item = std::result::Result<T, Status>> + Send>>;
+
+    /// Answers the start of a session, and takes every request for one that asks for a delegation.
+    #[derive(Clone, Copy)]
+    struct OldServer {
+        knows_workspaces: bool,
+    }
+
+    impl OldServer {
+        fn answer(self, message: pb::ClientMessage) -> pb::ServerMessage {
+            let mut answer = pb::ServerMessage::default();
+            match message.body {
+                Some(Body::Hello(_)) => {
+                    answer.welcome = Some(pb::Welcome {
+                        session: Bytes::from_static(b"secret"),
+                        lease_ms: 60_000,
+                        slots: 8,
+                        knows_workspaces: self.knows_workspaces,
+                        ..Default::default()
+                    });
+                }
+                Some(Body::Request(request)) => {
+                    let delegation = Some(pb::Delegation { handles: 100, ..Default::default() });
+                    answer.reply = Some(pb::Reply { ticket: request.ticket, delegation, ..Default::default() });
+                }
+                Some(Body::Renew(number)) => answer.renewed = number,
+                _ => {}
+            }
+            answer
+        }
+
+        fn connect(self, runtime: &Runtime, options: &ConnectOptions) -> std::result::Result<RemoteFs, ConnectError> {
+            let runtime = runtime.handle().clone();
+            let open = move || {
+                let (ours, theirs) = UnixStream::pair()?;
+                theirs.set_nonblocking(true)?;
+                runtime.spawn(async move {
+                    let stream = TokioIo::new(tokio::net::UnixStream::from_std(theirs).unwrap());
+                    let route = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
+                        FileSystemServer::new(self).call(request)
+                    });
+                    hyper::server::conn::http2::Builder::new(TokioExecutor::new()).serve_connection(stream, route).await
+                });
+                Ok(ours)
+            };
+            RemoteFs::connect(&Endpoint::Local(Arc::new(open)), options)
+        }
+    }
+
+    #[tonic::async_trait]
+    impl FileSystem for OldServer {
+        type SessionStream = Replies<pb::ServerMessage>;
+        type ControlStream = Replies<pb::ControlLine>;
+
+        async fn session(
+            &self,
+            request: Request<Streaming<pb::ClientMessage>>,
+        ) -> std::result::Result<Response<Self::SessionStream>, Status> {
+            let server = *self;
+            let messages = request.into_inner().take_while(|message| {
+                message.as_ref().is_ok_and(|message| !matches!(message.body, Some(Body::Goodbye(_))))
+            });
+            Ok(Response::new(Box::pin(messages.map(move |message| message.map(|message| server.answer(message))))))
+        }
+
+        async fn control(
+            &self,
+            _: Request<pb::ControlLine>,
+        ) -> std::result::Result<Response<Self::ControlStream>, Status> {
+            Err(Status::unavailable("this server only has sessions"))
+        }
+    }
+
+    #[test]
+    fn a_server_that_knows_no_workspaces_is_refused_even_for_the_live_files() {
+        let runtime = new_runtime().unwrap();
+        let refusal =
+            OldServer { knows_workspaces: false }.connect(&runtime, &ConnectOptions::default()).err().unwrap();
+        assert_eq!(refusal.kind, ConnectErrorKind::Refused);
+        assert!(refusal.message.contains("is older than 0.5.0: upgrade it to 0.5.0 first"), "{refusal}");
+    }
+
+    #[test]
+    fn a_delegation_on_the_terms_of_an_old_server_is_refused() {
+        let runtime = new_runtime().unwrap();
+        let workspace = Some(Workspace::Branch("task".to_owned()));
+        let options = ConnectOptions { workspace, delegate: true, ..ConnectOptions::default() };
+        let fs = OldServer { knows_workspaces: true }.connect(&runtime, &options).unwrap();
+        let status = fs.delegation().unwrap();
+        assert!(!status.is_held);
+        assert!(status.refusal.unwrap().starts_with("the server is older than 0.5.0"));
     }
 }

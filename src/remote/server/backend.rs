@@ -176,9 +176,7 @@ pub trait Delegator: Send + Sync {
     fn rights(&self, file: FileId) -> FileRights;
 
     /// Logs that a file is sent to the client without an open. If this fails, it is not sent.
-    fn record_prefetch(&self, _file: FileId) -> nexus_kernel::Result<()> {
-        Err(nexus_kernel::Error::NotSupported)
-    }
+    fn record_prefetch(&self, file: FileId) -> nexus_kernel::Result<()>;
 
     /// Records that changes are to come, and returns inode numbers for them in ascending order.
     fn reserve(&self, sequence: u64, count: usize) -> nexus_kernel::Result<Vec<u64>>;
@@ -194,10 +192,7 @@ pub trait Delegator: Send + Sync {
     ) -> nexus_kernel::Result<()>;
 
     /// Calls `change`, which the client has not predicted. It may have sent that before it heard of an earlier failure.
-    fn apply_awaited(&self, change: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {
-        self.check()?;
-        change()
-    }
+    fn apply_awaited(&self, change: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()>;
 
     /// Fails if a change has failed, so that no later one may be made.
     fn check(&self) -> nexus_kernel::Result<()>;

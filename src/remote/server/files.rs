@@ -57,12 +57,9 @@ pub struct Scope {
     /// A path from the volume's root.
     pub subdir: Vec<u8>,
     pub read_only: bool,
-    #[serde(default)]
     workspace: Option<Workspace>,
-    #[serde(default)]
     confinement: Vec<u8>,
     /// Set if the client may ask for a delegation.
-    #[serde(default)]
     client: Option<[u8; 16]>,
     #[serde(skip)]
     previous_id: Option<[u8; 16]>,

@@ -63,7 +63,7 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_ENDED_SESSIONS: usize = 1024;
 /// How long requests get to finish when the server stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a stopping server waits for its clients to take its last message. Those of earlier releases never hang up.
+/// How long a stopping server waits for its clients to take its last message. One that has stalled never hangs up.
 const HANG_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most connections without a valid token, in all and from one address. Further ones are closed at once.
 const MAX_ANONYMOUS: (usize, usize) = (256, 64);

@@ -26,7 +26,8 @@ const FIRST_TRANSIENT_INDEX: u16 = 0x4000;
 pub(super) struct Nodes {
     view: View,
     salt: AtomicU64,
-    /// The key of the indexes that have none of their own. 0 turns all keys off, on a connection that release 0.4.0 made.
+    /// The key of the indexes that have none of their own. 0 turns all keys off, on a connection that a release
+    /// before 0.5.0 has made, and that restarts have passed on.
     pub connection_key: u64,
     /// Has the keys of snapshots and branches.
     router: Option<Arc<VfsRouter>>,

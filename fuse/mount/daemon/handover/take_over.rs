@@ -4,7 +4,6 @@
 //! this one fails. A failure therefore exits at once, without running destructors.
 
 use std::fmt::Display;
-use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -31,9 +30,8 @@ use crate::daemon::startup::{self, Opened, Started};
 use crate::mounting::link;
 use crate::mounting::{self, MountOptions, MountSet, Mounted, SavedVolumeMount};
 use crate::nested::{self, FirstMount};
-use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::Offer;
-use crate::restart::{OLDEST_VERSION, Outcome, Restarted, VERSION, now, program, send};
+use crate::restart::{Outcome, Restarted, now, program, send};
 
 /// A takeover that has not been confirmed yet.
 pub(in crate::daemon) struct Takeover {
@@ -54,10 +52,7 @@ impl Takeover {
         let is_fallback = offer.failure.is_some();
         let gate = gate::close(Instant::now());
         let mut takeover = Takeover { parent, is_fallback, warnings: Vec::new(), gate, sessions: Vec::new() };
-        let state: State = takeover.require(match offer.version {
-            OLDEST_VERSION..=VERSION => Descriptor::try_from(offer.state).and_then(|state| state.load()),
-            other => Err(io::Error::other(format!("it cannot read version {other} of the daemon's state"))),
-        });
+        let state: State = takeover.require(offer.load_state());
         program::set_installed(offer.installed.0);
         if let Some(supervisor) = &state.supervisor {
             takeover.want(link::restore(supervisor));

@@ -111,7 +111,7 @@ enum Request {
     },
     /// Takes paths below the mount point.
     HasWriters(Vec<std::ffi::OsString>),
-    /// Takes paths below the mount point. A helper that was adopted from an older daemon does not know it.
+    /// Takes paths below the mount point. An adopted helper may not know it, since that can be of any earlier release.
     Touch(Vec<std::ffi::OsString>),
     /// Takes the paths of new directories. Like `Touch`, it is never sent to an adopted helper.
     Announce(Vec<std::ffi::OsString>),

@@ -37,6 +37,7 @@ use bytes::Bytes;
 use nexus_kernel::fs::Attr;
 use nexus_kernel::{Error, FileId, Result, Timestamp};
 
+use super::endpoint::TOO_OLD;
 use super::state::{Audience, Pending, State};
 use super::writes::{BATCH_DELAY, MAX_IN_FLIGHT_BYTES, cost};
 use crate::wire::{self, Operation, pb};
@@ -67,13 +68,10 @@ pub struct DelegationStatus {
     /// Why changes were lost after they had been reported as done. The client then refuses all further ones.
     pub lost: Option<String>,
     /// How many requests calls have waited for.
-    #[serde(default)]
     pub round_trips: u64,
     /// How many files the client has the attributes of.
-    #[serde(default)]
     pub known_files: u64,
     /// Whether the server has yet to confirm changes that were reported as done.
-    #[serde(default)]
     pub has_unconfirmed: bool,
 }
 
@@ -81,8 +79,6 @@ pub struct DelegationStatus {
 struct Terms {
     ruled_names: Vec<Bytes>,
     max_handles: usize,
-    serves_prefetch: bool,
-    completes_copies: bool,
 }
 
 struct Reservation {
@@ -388,13 +384,10 @@ impl State {
     fn accept_terms(&mut self, result: &Result<pb::Reply>) {
         let delegation = &mut self.delegation;
         let refusal = match result.as_ref().map(|reply| reply.delegation.clone().unwrap_or_default()) {
+            // Its session start looks like that of a supported release, but it would break the predictions of copies.
+            Ok(terms) if terms.handles > 0 && !terms.completes_copies => format!("the server {TOO_OLD}"),
             Ok(terms) if terms.refusal.is_empty() && terms.handles > 0 => {
-                delegation.terms = Some(Terms {
-                    ruled_names: terms.ruled_names,
-                    max_handles: terms.handles as usize,
-                    serves_prefetch: terms.serves_prefetch,
-                    completes_copies: terms.completes_copies,
-                });
+                delegation.terms = Some(Terms { ruled_names: terms.ruled_names, max_handles: terms.handles as usize });
                 delegation.refusal = None;
                 delegation.return_at = None;
                 return;

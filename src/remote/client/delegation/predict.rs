@@ -370,7 +370,7 @@ impl State {
         let size = self.writable(file)?.attr.inode.size;
         require(self.handles.can_read(copy.source_handle) && self.handles.check_write(request.handle).is_ok())?;
         require(from != file && !self.writes.is_dirty(from) && !self.writes.is_dirty(file))?;
-        require(self.delegation.terms.as_ref().is_some_and(|terms| terms.completes_copies))?;
+        require(self.delegation.terms.is_some())?;
         let length = range.length.min(source.size.saturating_sub(range.offset));
         if length == 0 {
             return Ok(0);

@@ -145,7 +145,7 @@ impl RemoteFs {
             return None;
         }
         let delegation = &mut state.delegation;
-        if !delegation.terms.as_ref()?.serves_prefetch || delegation.wanted_bytes(file).is_none() {
+        if delegation.terms.is_none() || delegation.wanted_bytes(file).is_none() {
             return None;
         }
         if delegation.prefetching.pending.is_some() {
