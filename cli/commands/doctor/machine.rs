@@ -122,7 +122,10 @@ fn landlock() -> Finding {
 fn sandbox() -> Option<Finding> {
     let mut sandbox = baseline_sandbox().ok()?;
     sandbox.command = ["/bin/sh", "-c", ":"].map(Into::into).into();
-    let result = match (sandbox.may_lack_landlock || has_landlock()).then(|| sandbox.run(|_| Ok(())))? {
+    if !sandbox.may_lack_landlock && !has_landlock() {
+        return None;
+    }
+    let result = match sandbox.run(|_| Ok(()), &mut |_| (), &mut |_, _| ()) {
         Ok(0) => Ok(()),
         Ok(status) => Err(nexus_sandbox::Error::Confine(format!("a test command exited with {status}"))),
         Err(error) => Err(error),

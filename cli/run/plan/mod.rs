@@ -176,7 +176,7 @@ impl Inputs {
         };
 
         let mut env = self.variables(std::mem::take(&mut baseline.sandbox.env));
-        let mut tools = tools::plan(&self, &host, &mut env, &mut baseline.sandbox)?;
+        let tools = tools::plan(&self, &host, &mut env, &mut baseline.sandbox)?;
         let flags = Flags::new(&policy.own_rules, &host, site.top(), machine);
         let mut home = match &policy.preset {
             Some(settings) => HomePlanner { settings, host: &host, flags: &flags, site, machine }.plan()?,

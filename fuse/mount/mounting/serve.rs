@@ -22,7 +22,7 @@ use super::connection::{Connection, SavedConnection};
 use super::error::MountError;
 use super::helper::{Helper, Target};
 use super::options::MountOptions;
-use super::point::{IfMissing, MountPoint, detach_if_dead, reserve, reserve_or};
+use super::point::{IfMissing, MountPoint, detach_if_dead, reserve_or};
 use super::table::{Entry, mount_at};
 use super::{BRANCH_TYPE, Unmount, ZONE_TYPE, attach};
 use crate::adapter::readdir32::SUBSTITUTE_INOS;

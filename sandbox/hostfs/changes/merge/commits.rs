@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nexus_errors::{CodedError, CodedResult};
+use nexus_history::rules::Subtree;
 use nexus_history::rules::git::objects::{
     self, HashKind, Link, ObjectId, ObjectKind, ObjectStore, PackFile, Presence, Problem,
 };
@@ -14,7 +15,6 @@ use nexus_history::rules::git::{refs, tips};
 use nexus_history::rules::path::{ancestors, entries_below, join, quoted, reported};
 use nexus_history::rules::undo::Policy;
 use nexus_history::rules::units::has_git_layout;
-use nexus_history::rules::{Files, Subtree};
 use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::{Error, Result};
 use rustix::fs::OFlags;
