@@ -1,14 +1,16 @@
 //! The client of the control protocol: one connection for each request, to a socket or to a server.
 
 use std::io::{self, BufReader};
+use std::ops::ControlFlow;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nexus::data_dir::DataDir;
 use nexus_errors::{CodedError, CodedResult, ErrorCode, error};
-use nexus_remote::lines::{CallError, MAX_REPLY_BYTES, Receiver};
+use nexus_remote::lines::{CallError, MAX_REPLY_BYTES, Receiver, Transport};
 use nexus_remote::{ConnectError, Endpoint};
+use nix::sys::socket::sockopt::PeerCredentials;
 
 use crate::calls::Call;
 use crate::long_answers::Pieces;
@@ -139,17 +141,10 @@ impl Client {
         self.exchange(request, None, timeout, parts)
     }
 
-    /// Like [`Client::stream`], with a copy of the descriptor `fd` and without a timeout.
+    /// Like [`Client::stream`], with the descriptor `fd`, without the process's token and without a timeout. It closes `fd`,
+    /// so that the other end notices when the request is over.
     pub fn stream_with_fd(&self, request: &Request, fd: OwnedFd, parts: &mut Parts<'_>) -> Result<Reply, ControlError> {
-        let Route::Socket(path, token) = &self.route else { return self.stream(request, Duration::MAX, parts) };
-        let receiver = Receiver { parts, progress: None };
-        let mut line =
-            receiver.encode(request, token.as_ref().map(Token::expose)).map_err(|error| self.convert(error))?;
-        line.push(b'\n');
-        let lines = BufReader::new(self.send(path, &line, Some(fd.as_fd()), Duration::MAX)?);
-        // The other end must notice when the daemon closes its copy.
-        drop(fd);
-        self.receive_all(lines, receiver, Duration::MAX)
+        self.clone().as_own_user().exchange(request, Some(fd.as_fd()), Duration::MAX, parts)
     }
 
     fn exchange(
@@ -171,59 +166,7 @@ impl Client {
             Route::Socket(path, None) if self.is_own_user => (path, None),
             Route::Socket(path, None) => (path, Token::newest()?),
         };
-        let mut line = receiver.encode(request, token.as_ref().map(Token::expose)).map_err(convert)?;
-        line.push(b'\n');
-        self.receive_all(BufReader::new(self.send(path, &line, fd, timeout)?), receiver, timeout)
-    }
-
-    fn receive_all(
-        &self,
-        mut lines: impl io::BufRead,
-        mut receiver: Receiver<'_, Reply>,
-        timeout: Duration,
-    ) -> Result<Reply, ControlError> {
-        loop {
-            if let Some(reply) =
-                receiver.accept(&self.receive(&mut lines, timeout)?).map_err(|error| self.convert(error))?
-            {
-                return Ok(reply);
-            }
-        }
-    }
-
-    fn send(
-        &self,
-        path: &Path,
-        line: &[u8],
-        fd: Option<BorrowedFd<'_>>,
-        timeout: Duration,
-    ) -> Result<UnixStream, ControlError> {
-        let failed = |error| self.failed(error);
-        let stream = socket::connect(path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused | io::ErrorKind::NotADirectory => {
-                ControlError::NobodyThere(path.to_owned())
-            }
-            io::ErrorKind::PermissionDenied => ControlError::NotOurs(path.to_owned()),
-            _ => failed(error),
-        })?;
-        stream.set_read_timeout(Some(timeout)).map_err(failed)?;
-        stream.set_write_timeout(Some(timeout)).map_err(failed)?;
-        match socket::send(&stream, line, fd) {
-            // A daemon that turns the connection away has said why.
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(failed(error)),
-            _ => Ok(stream),
-        }
-    }
-
-    fn receive(&self, lines: &mut impl io::BufRead, timeout: Duration) -> Result<Vec<u8>, ControlError> {
-        match socket::read_line(lines, MAX_REPLY_BYTES) {
-            Ok(line) => line.ok_or_else(|| self.convert(CallError::closed())),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(self.failed(io::Error::new(
-                io::ErrorKind::TimedOut,
-                format!("no reply within {} seconds", timeout.as_secs()),
-            ))),
-            Err(error) => Err(self.failed(error)),
-        }
+        receiver.exchange(&ToSocket { path, fd, timeout }, request, token.as_ref().map(Token::expose)).map_err(convert)
     }
 
     fn convert(&self, error: CallError) -> ControlError {
@@ -235,10 +178,65 @@ impl Client {
     }
 
     fn failed(&self, error: io::Error) -> ControlError {
-        match &self.route {
-            Route::Socket(path, _) => ControlError::Io { socket: path.clone(), error },
-            Route::Endpoint(_) => error!(Protocol, "request to the server failed: {error}").into(),
+        use io::ErrorKind::{ConnectionRefused, NotADirectory, NotFound, PermissionDenied};
+        let Route::Socket(path, _) = &self.route else {
+            return error!(Protocol, "request to the server failed: {error}").into();
+        };
+        match error.kind() {
+            NotFound | ConnectionRefused | NotADirectory => ControlError::NobodyThere(path.clone()),
+            PermissionDenied => ControlError::NotOurs(path.clone()),
+            _ => ControlError::Io { socket: path.clone(), error },
         }
+    }
+}
+
+/// The way to a control socket.
+struct ToSocket<'a> {
+    path: &'a Path,
+    /// Goes with the request.
+    fd: Option<BorrowedFd<'a>>,
+    /// Applies to each line.
+    timeout: Duration,
+}
+
+impl ToSocket<'_> {
+    fn converse(&self, request: &[u8], on_line: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> io::Result<()> {
+        let stream = socket::connect(self.path)?;
+        stream.set_read_timeout(Some(self.timeout))?;
+        stream.set_write_timeout(Some(self.timeout))?;
+        // A daemon that turns the connection away has said why.
+        if let Err(error) = socket::send(&stream, &[request, b"\n"].concat(), self.fd)
+            && error.kind() != io::ErrorKind::BrokenPipe
+        {
+            return Err(error);
+        }
+        let mut lines = BufReader::new(stream);
+        while let Some(line) = socket::read_line(&mut lines, MAX_REPLY_BYTES)? {
+            if on_line(&line).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Transport for ToSocket<'_> {
+    fn send(&self, request: &[u8], on_line: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> Result<(), CallError> {
+        self.converse(request, on_line).map_err(|error| {
+            if error.kind() != io::ErrorKind::WouldBlock {
+                return CallError::Malformed(error);
+            }
+            let message = format!("no reply within {} seconds", self.timeout.as_secs());
+            CallError::Malformed(io::Error::new(io::ErrorKind::TimedOut, message))
+        })
+    }
+
+    fn daemon_pid(&self) -> Option<u32> {
+        // The socket of a remote mount is in no data directory, and its process only passes requests on.
+        let recorded = DataDir::holder(self.path.parent()?).ok()??.pid?;
+        // A daemon in a container has recorded a number that means another process here.
+        let listening = nix::sys::socket::getsockopt(&socket::connect(self.path).ok()?, PeerCredentials).ok()?.pid();
+        (u32::try_from(listening) == Ok(recorded)).then_some(recorded)
     }
 }
 

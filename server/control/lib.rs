@@ -29,7 +29,7 @@ mod zones;
 pub use attachments::{Spec, SpecLimits};
 pub use client::{Client, ControlError};
 pub use health::Health;
-pub use long_answers::reply_with;
+pub use long_answers::services_reply;
 pub use monitor::{
     Activity, BOUNDS_US, Load, OperationCounters, TlsIdentity, TopOrder, TopReport, TopRow, TracedRequest,
 };
@@ -39,7 +39,7 @@ pub use nexus::remote::messages::{
     Reference, References, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest, SnapshotStatus,
     UnmergedStatus,
 };
-pub use nexus_remote::lines::{MAX_REQUEST_BYTES, VERSION};
+pub use nexus_remote::lines::MAX_REQUEST_BYTES;
 pub use progress::with_progress;
 pub use quotas::{QuotaRequest, QuotaStatus};
 pub use reply::{MountedTree, Parts, Reply};
@@ -55,8 +55,8 @@ pub use runs::{
     RunSelector, RunState, RunStatus, SavedSpace, VersionStatus,
 };
 pub use runs::{Decision, Granted, HeldBy, HeldOutcome, HoldReport, HoldStep, PortGrant, PortOutcome, WorkspaceOrigin};
-pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};
-pub use server::{encode_reply, known_request};
+pub use server::{ControlSocket, Incoming, Peer, Responder, answer_line, denial};
+pub use server::{encode_reply, known_request, outdated_command};
 pub use socket::Listener;
 pub use status::{
     AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, ServerStatus, SpaceStatus, Status,

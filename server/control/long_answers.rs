@@ -14,7 +14,7 @@ const MAX_ANSWER_BYTES: usize = 256 << 20;
 const ENVELOPE_BYTES: u64 = 1024;
 
 /// Returns the reply for an answer. A long answer goes to `parts`, and its reply is [`Reply::Done`].
-pub fn reply_with(answer: Response, parts: &mut Parts<'_>) -> CodedResult<Reply> {
+pub fn services_reply(answer: Response, parts: &mut Parts<'_>) -> CodedResult<Reply> {
     let json = serde_json::to_string(&answer).or_code(ErrorCode::Protocol)?;
     if json.len() as u64 + ENVELOPE_BYTES < MAX_REPLY_BYTES {
         return Ok(Reply::Services { answer });
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn a_long_answer_arrives_whole_in_parts_that_fit_a_line() {
         let (answer, mut pieces) = (Response::Names(vec!["\"\u{20ac}\u{20ac}".repeat(5 << 19)]), Pieces::default());
-        let reply = reply_with(answer.clone(), &mut |part| {
+        let reply = services_reply(answer.clone(), &mut |part| {
             assert!(serde_json::to_vec(&part).unwrap().len() as u64 + ENVELOPE_BYTES < MAX_REPLY_BYTES);
             pieces.add(part)
         });

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use nexus_errors::{CodedError, CodedResult, error};
-use nexus_remote::lines::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, ReplyLine, RequestLine, VERSION};
+use nexus_remote::lines::{BASE_VERSION, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, ReplyLine, RequestLine, VERSION};
 use nexus_services::Caller;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -26,12 +26,9 @@ pub(super) const MAX_CONNECTIONS_PER_USER: usize = 64;
 /// How long a client may take to send its request or read the reply.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How the message of a denial starts. The clients of release 0.1.0 recognise one by that.
-pub const DENIED: &str = "permission denied";
-
 /// The error for a caller who is unknown or lacks a right.
 pub fn denial(cause: impl std::fmt::Display) -> CodedError {
-    error!(PermissionDenied, "{DENIED}: {cause}")
+    error!(PermissionDenied, "permission denied: {cause}")
 }
 
 /// What is known about the sender of a request.
@@ -189,11 +186,12 @@ fn serve(stream: &UnixStream, uid: u32, handler: &dyn Responder) -> io::Result<(
     let line = socket::read_line(&mut BufReader::new(&mut receiver), MAX_REQUEST_BYTES);
     let result = match line {
         Ok(None) => return Ok(()),
-        Ok(Some(line)) => parse_envelope(&line).and_then(|token| {
+        Ok(Some(line)) => parse_envelope(&line).and_then(|Envelope { version, token }| {
             // The sender comes first, because the request can take many times the line's size in memory.
             let peer = Peer { uid, token };
             let caller = handler.authenticate(&peer)?;
-            let RequestLine { request, progress, .. } = parse_request(&line)?;
+            let RequestLine { request, progress, .. } =
+                parse_request(&line).map_err(|error| unreadable(version, &error))?;
             let fd = receiver.fd;
             watched::execute(&mut SocketClient(stream), request, progress, |request, parts| {
                 handler.respond(Incoming { peer: &peer, caller: &caller, request, fd }, parts)
@@ -212,29 +210,30 @@ pub fn answer_line(
 ) -> io::Result<()> {
     let result = match line.len() as u64 {
         MAX_REQUEST_BYTES.. => Err(error!(LimitExceeded, "a message is longer than {MAX_REQUEST_BYTES} bytes")),
-        _ => parse_envelope(line).and_then(|_| {
-            let RequestLine { request, progress, .. } = parse_request(line)?;
+        _ => parse_envelope(line).and_then(|Envelope { version, .. }| {
+            let RequestLine { request, progress, .. } =
+                parse_request(line).map_err(|error| unreadable(version, &error))?;
             watched::execute(&mut RemoteClient(&mut *send), request, progress, execute)
         }),
     };
     send(&encode_reply(result)?)
 }
 
-/// Checks the version of a request line, and returns its token.
-fn parse_envelope(line: &[u8]) -> CodedResult<Option<Token>> {
+/// Reads the envelope of a request line, and checks its version.
+fn parse_envelope(line: &[u8]) -> CodedResult<Envelope> {
     if !line.trim_ascii_start().starts_with(b"{") {
         // The parser would quote the line, which may be a token.
         return Err(error!(Protocol, "invalid request: expected a JSON object"));
     }
-    let Envelope { version, token } = serde_json::from_slice(line).map_err(invalid)?;
-    if version != VERSION {
+    let Envelope { version, token } = serde_json::from_slice(line).map_err(|error| invalid(&error))?;
+    if !(BASE_VERSION..=VERSION).contains(&version) {
         let error = error!(
             Unsupported,
             "the daemon speaks version {VERSION} of the control protocol, but the command line speaks version {version}"
         );
         return Err(error.hint("use the same nexus-fuse for both"));
     }
-    Ok(token)
+    Ok(Envelope { version, token })
 }
 
 /// The request in a line, if this release knows it.
@@ -246,13 +245,28 @@ pub fn known_request(line: &[u8]) -> Option<Request> {
 }
 
 #[inline(never)]
-fn parse_request(line: &[u8]) -> CodedResult<RequestLine<Request>> {
-    let line = serde_json::from_slice::<RequestLine<Request>>(line).map_err(invalid)?;
+fn parse_request(line: &[u8]) -> serde_json::Result<RequestLine<Request>> {
+    let line = serde_json::from_slice::<RequestLine<Request>>(line)?;
     tracing::debug!("control request: {}", line.request.describe());
     Ok(line)
 }
 
-fn invalid(error: serde_json::Error) -> CodedError {
+/// The error for a request that does not parse, in an envelope that does.
+///
+/// All that release 0.5.0 sends is understood, so such a request in its version comes from an older command. Nothing else on
+/// the wire tells those releases from 0.5.0.
+fn unreadable(version: u32, error: &serde_json::Error) -> CodedError {
+    if version == BASE_VERSION { outdated_command() } else { invalid(error) }
+}
+
+/// The refusal of a command that is older than 0.5.0.
+pub fn outdated_command() -> CodedError {
+    let release = env!("CARGO_PKG_VERSION");
+    error!(Unsupported, "this command is older than 0.5.0, so the daemon of {release} cannot work with it")
+        .hint(format!("upgrade nexus-fuse and nexusfs to {release} where you run the command"))
+}
+
+fn invalid(error: &serde_json::Error) -> CodedError {
     if error.is_data() {
         // Well-formed JSON with another request or field most likely comes from a later release.
         error!(Unsupported, "invalid request: {error}")

@@ -1,15 +1,18 @@
 //! Tests of both sides of the control socket.
 
-use std::io::{Read, Write};
+use std::io::{BufReader, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use nexus_errors::{CodedResult, error};
-use nexus_remote::lines::{MAX_REPLY_BYTES, Receiver};
+use nexus_remote::lines::MAX_REPLY_BYTES;
 use nexus_services::Caller;
+use serde_json::{Value, json};
 
 use super::*;
 
@@ -95,9 +98,9 @@ fn malformed_requests_are_rejected_and_the_server_survives() {
     let too_long = vec![b'x'; MAX_REQUEST_BYTES as usize];
     let cases: [(&[u8], &str); 7] = [
         (b"hello\n", "invalid request"),
-        (b"{\"version\":2,\"request\":{\"do\":\"sync\"}}\n", "speaks version 1"),
-        (b"{\"version\":1,\"request\":{\"do\":\"format\"}}\n", "unknown variant"),
-        (b"{\"version\":1,\"request\":{\"do\":\"check\"}}\n", "missing field"),
+        (b"{\"version\":3,\"request\":{\"do\":\"sync\"}}\n", "speaks version 2"),
+        (b"{\"version\":2,\"request\":{\"do\":\"format\"}}\n", "unknown variant"),
+        (b"{\"version\":2,\"request\":{\"do\":\"check\"}}\n", "missing field"),
         (b"{\"version\":1,\"request\":{\"do\":\"sync\"}}", "truncated message"),
         (b"\xff\xfe\n", "invalid request"),
         (&too_long, "longer than 1048576"),
@@ -145,25 +148,128 @@ fn a_descriptor_arrives_with_a_request_of_any_length_and_is_then_closed() {
     assert!(client.ask(&request(1 << 20), TIMEOUT).unwrap_err().to_string().contains("longer than 1048576"));
 }
 
-#[test]
-fn a_request_without_a_token_has_the_released_form() {
-    let line = Receiver::<Reply> { parts: &mut |_| Ok(()), progress: None }.encode(&Request::Status, None).unwrap();
-    assert_eq!(line, br#"{"version":1,"request":{"do":"status"}}"#);
+/// Sends one line, and returns the answer.
+fn answer_to(path: &Path, line: &str) -> Value {
+    let mut stream = UnixStream::connect(path).unwrap();
+    writeln!(stream, "{line}").unwrap();
+    serde_json::from_reader(stream).unwrap()
 }
 
 #[test]
-fn a_request_that_the_daemon_does_not_know_is_explained_with_this_version() {
+fn a_command_of_the_last_release_is_served_and_an_older_one_is_told_to_upgrade() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
     let _server = ControlSocket::start(&path, Arc::new(Echo)).unwrap();
-    for request in [r#"{"do":"later"}"#, r#"{"do":"check","deep":true,"later":1}"#] {
-        let mut stream = UnixStream::connect(&path).unwrap();
-        writeln!(stream, r#"{{"version":1,"request":{request}}}"#).unwrap();
-        let line = std::io::read_to_string(stream).unwrap();
-        let result = Receiver::<Reply> { parts: &mut |_| Ok(()), progress: None }.accept(line.as_bytes());
-        let cause = concat!("`later`: the daemon is older than this nexus-fuse ", env!("CARGO_PKG_VERSION"));
-        assert!(format!("{result:?}").contains(cause), "{result:?}");
+    let answer = answer_to(&path, r#"{"version":1,"request":{"do":"sync"}}"#);
+    assert_eq!(answer, json!({ "version": 1, "reply": { "is": "done" } }));
+
+    let report = r#"{"do":"runs","ask":{"op":"report","number":1,"connections":[],"applied":0}}"#;
+    let answer = answer_to(&path, &format!(r#"{{"version":1,"request":{report}}}"#));
+    let text = answer["error"].as_str().unwrap();
+    assert!(text.starts_with("this command is older than 0.5.0") && text.contains(": upgrade nexus-fuse"), "{text}");
+}
+
+#[test]
+fn a_share_is_taken_under_both_names_and_sent_under_the_one_that_has_all_fields() {
+    let plain = json!({ "zone": "share", "inode": 1, "name": "x", "ttl_sec": 2, "replicas": null, "open": false });
+    let full = json!({
+        "zone": "share_with", "inode": 1, "name": "x", "ttl_sec": 2, "replicas": null, "open": false, "mode": "strong",
+        "ids": null
+    });
+    for sent in [&plain, &full] {
+        let request: ZoneRequest = serde_json::from_value(sent.clone()).unwrap();
+        assert_eq!(serde_json::to_value(request).unwrap(), full);
     }
+}
+
+/// Answers as a daemon of an earlier release does, while `client` runs. Returns the requests that it has executed.
+fn as_release(release: &str, path: &Path, client: impl FnOnce()) -> Vec<Value> {
+    let listener = UnixListener::bind(path).unwrap();
+    let refusal = |text: &str| match release {
+        "0.1.0" => json!({ "version": 1, "error": text }),
+        _ => json!({ "version": 1, "error": text, "code": "unsupported" }),
+    };
+    let serve = || {
+        let mut executed = Vec::new();
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            let Some(line) = socket::read_line(&mut BufReader::new(&stream), 1000).unwrap() else { continue };
+            let line: Value = serde_json::from_slice(&line).unwrap();
+            let answer = if line["version"] != 1 {
+                refusal("the daemon speaks version 1 of the control protocol, but the command line speaks version 2")
+            } else if line["request"]["ask"]["op"] != "take_news" {
+                executed.push(line);
+                json!({ "version": 1, "reply": { "is": "done" } })
+            } else if release == "0.5.0" {
+                refusal("invalid request: missing field `number` at line 1 column 62")
+            } else {
+                refusal("invalid request: unknown variant `take_news`, expected one of `inherit`, `start`")
+            };
+            writeln!(stream, "{answer}").unwrap();
+        }
+        executed
+    };
+    std::thread::scope(|scope| {
+        let daemon = scope.spawn(serve);
+        client();
+        rustix::net::shutdown(&listener, rustix::net::Shutdown::Both).unwrap();
+        daemon.join().unwrap()
+    })
+}
+
+#[test]
+fn a_daemon_of_the_last_release_executes_a_request_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("control.sock");
+    let mut reply = None;
+    let executed = as_release("0.5.0", &path, || reply = Client::new(&path).ask(&Request::Unmount, TIMEOUT).ok());
+    assert_eq!(reply, Some(Reply::Done));
+    assert_eq!(executed, [json!({ "version": 1, "request": { "do": "unmount" } })]);
+}
+
+#[test]
+fn an_older_daemon_is_refused_before_it_executes_anything() {
+    let pid = std::process::id();
+    let kill = format!("stop it with `kill {pid}`");
+    // The last has recorded its id in another namespace.
+    for (release, recorded_pid, advice) in
+        [("0.1.0", pid, &*kill), ("0.4.0", pid, &*kill), ("0.4.0", pid + 1, "stop it with SIGTERM")]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let mut lock = std::fs::File::create(dir.path().join("LOCK")).unwrap();
+        lock.lock().unwrap();
+        writeln!(lock, "pid {recorded_pid}").unwrap();
+        let path = dir.path().join("control.sock");
+        let mut error = None;
+        let executed = as_release(release, &path, || error = Client::new(&path).ask(&Request::Gc, TIMEOUT).err());
+        let text = error.unwrap().to_string();
+        assert!(text.starts_with("the daemon is older than 0.5.0") && text.contains(advice), "{release}: {text}");
+        assert!(executed.is_empty(), "{release}: {executed:?}");
+    }
+}
+
+#[test]
+fn a_current_daemon_gets_a_request_once_even_if_it_does_not_support_it() {
+    #[derive(Default)]
+    struct Counter(AtomicUsize);
+
+    impl Responder for Counter {
+        fn authenticate(&self, peer: &Peer) -> CodedResult<Caller> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            only_the_owner(peer)
+        }
+
+        fn respond(&self, request: Incoming<'_>, parts: &mut Parts<'_>) -> CodedResult<Reply> {
+            Echo.respond(request, parts)
+        }
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("control.sock");
+    let counter = Arc::new(Counter::default());
+    let _server = ControlSocket::start(&path, counter.clone()).unwrap();
+    assert_eq!(Client::new(&path).ask(&Request::Sync, TIMEOUT).unwrap(), Reply::Done);
+    assert_eq!(Client::new(&path).ask(&Request::Status, TIMEOUT).unwrap_err().to_string(), "no Status today");
+    assert_eq!(counter.0.load(Ordering::Relaxed), 2);
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn may_take_long(request: &Request) -> bool {
     }
 }
 
-/// Executes a request. Only a client that `wants_progress` gets any, since those of release 0.1.0 would reject the lines.
+/// Executes a request. Only a client that `wants_progress` gets lines of progress.
 pub(super) fn execute(
     client: &mut dyn Recipient,
     request: Request,

@@ -12,7 +12,7 @@ macro_rules! codes {
         #[non_exhaustive]
         pub enum ErrorCode {
             $(#[doc = $meaning] #[serde(rename = $name)] $code,)*
-            /// A code from a newer release, or an error from a release that had no codes.
+            /// A code from a newer release.
             #[serde(other, rename = "unknown")]
             Unknown,
         }
@@ -33,7 +33,7 @@ macro_rules! codes {
             pub fn meaning(self) -> &'static str {
                 match self {
                     $(ErrorCode::$code => $meaning,)*
-                    ErrorCode::Unknown => "The daemon is of another release, and sent no code or a new one.",
+                    ErrorCode::Unknown => "The daemon is of a later release, and sent a new code.",
                 }
             }
 
@@ -61,7 +61,7 @@ codes! {
     QuotaExceeded = "quota_exceeded", QuotaExceeded, "A quota is used up.";
     LimitExceeded = "limit_exceeded", InvalidInput, "The request exceeds one of Nexus's limits.";
     Unsupported = "unsupported", Unsupported, "This build, kernel or release cannot do it, or not together with a feature that is in use.";
-    UnknownRequest = "unknown_request", Unsupported, "The daemon is older than the client, and lacks the command or one of its flags.";
+    UnknownRequest = "unknown_request", Unsupported, "The daemon is older than the client, and lacks the command or one of its flags, or is too old to be used at all.";
     NotMounted = "not_mounted", NotConnected, "No daemon serves the path or the volume.";
     Unavailable = "unavailable", Other, "A daemon, server, store, database or quorum cannot be reached at present. A retry may succeed.";
     TimedOut = "timed_out", TimedOut, "No result arrived in time. The request may still take effect.";

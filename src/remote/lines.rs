@@ -1,13 +1,17 @@
 //! The lines of the control protocol, whatever the requests in them, and the one reader of replies.
 //!
 //! ```text
-//! > {"version":1,"request":{"do":"status"}}
+//! > {"version":2,"request":{"do":"status"}}
 //! < {"version":1,"reply":{"is":"status", ...}}
-//! < {"version":1,"error":"it is in use: close it","code":"busy","hint":"close it"}
+//! < {"version":1,"error":"it is in use: close it","code":"busy","hint":"close it","accepts":2}
 //! ```
 //!
 //! Any number of lines with a `part` or `progress` may come before the reply or error. `error` has the whole text,
-//! because the releases of 0.1.0 know no other key.
+//! including the hint.
+//!
+//! A daemon that is too old must be found out before it executes anything. Release 0.5.0 and all before it refuse a
+//! request of version 2 unread, with an error that lacks `accepts`. Only then does the client ask whether the daemon is of
+//! 0.5.0, and if so, it sends the request again as version 1. A current daemon thus costs one round trip.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -19,8 +23,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ConnectError, Endpoint};
 
-/// The protocol version. Both sides reject any other.
-pub const VERSION: u32 = 1;
+/// The version of this release's requests.
+pub const VERSION: u32 = 2;
+/// The version of the requests of release 0.5.0, and of all replies.
+pub const BASE_VERSION: u32 = 1;
 /// Maximum size of a request, including its newline.
 pub const MAX_REQUEST_BYTES: u64 = 1 << 20;
 /// Maximum size of a reply, including its newline.
@@ -34,7 +40,7 @@ pub struct RequestLine<Q> {
     pub request: Q,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     token: Option<String>,
-    /// Whether the client accepts lines of progress. A daemon of release 0.1.0 ignores it, and sends none.
+    /// Whether the client accepts lines of progress.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub progress: bool,
 }
@@ -55,6 +61,9 @@ struct Fields<R> {
     code: Option<ErrorCode>,
     #[serde(skip_serializing_if = "Option::is_none")]
     hint: Option<String>,
+    /// With an error, the latest version of requests that the daemon accepts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    accepts: Option<u32>,
 }
 
 /// One line of a daemon's answer.
@@ -70,8 +79,16 @@ pub enum ReplyLine<R> {
 impl<R: Serialize> ReplyLine<R> {
     /// Encodes the line, without its newline.
     pub fn encode(self) -> io::Result<Vec<u8>> {
-        let empty =
-            Fields { version: VERSION, progress: None, part: None, reply: None, error: None, code: None, hint: None };
+        let empty = Fields {
+            version: BASE_VERSION,
+            progress: None,
+            part: None,
+            reply: None,
+            error: None,
+            code: None,
+            hint: None,
+            accepts: None,
+        };
         let fields = match self {
             ReplyLine::Progress(text) => Fields { progress: Some(text), ..empty },
             ReplyLine::Part(part) => Fields { part: Some(part), ..empty },
@@ -80,6 +97,7 @@ impl<R: Serialize> ReplyLine<R> {
                 error: Some(error.to_string()),
                 code: Some(error.code()),
                 hint: error.next_step().map(str::to_owned),
+                accepts: Some(VERSION),
                 ..empty
             },
         };
@@ -92,7 +110,7 @@ impl<R: Serialize> ReplyLine<R> {
 pub enum CallError {
     /// No server took the request, or the connection was lost.
     Connect(ConnectError),
-    /// The answer is malformed, or ends early.
+    /// The answer is malformed or ends early, or a socket has failed.
     Malformed(io::Error),
     /// The daemon, or the receiver of a part, returned an error.
     Refused(CodedError),
@@ -106,11 +124,87 @@ pub struct Receiver<'a, R> {
     pub progress: Option<&'a dyn Fn(&str)>,
 }
 
+/// A way to a daemon.
+pub trait Transport {
+    /// Sends a request line on a new connection, and passes each line of the answer to `on_line` until that breaks.
+    fn send(&self, request: &[u8], on_line: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> Result<(), CallError>;
+
+    /// The daemon's process id, if it is known to be on this machine.
+    fn daemon_pid(&self) -> Option<u32>;
+}
+
+struct ToServer<'a> {
+    endpoint: &'a Endpoint,
+    timeout: Duration,
+}
+
+impl Transport for ToServer<'_> {
+    fn send(&self, request: &[u8], on_line: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> Result<(), CallError> {
+        crate::control(self.endpoint, request, self.timeout, on_line).map_err(CallError::Connect)
+    }
+
+    fn daemon_pid(&self) -> Option<u32> {
+        None
+    }
+}
+
+/// The last line of an answer.
+enum Ending<R> {
+    Reply(R),
+    Error(CodedError),
+    /// An error from a daemon that accepts only [`BASE_VERSION`].
+    BaseError(CodedError),
+    /// An error without a code. Every supported release sends one.
+    UncodedError,
+}
+
 impl<R: DeserializeOwned> Receiver<'_, R> {
+    /// Sends a request to a server, and returns the reply. `timeout` applies to each line.
+    pub fn call(&mut self, endpoint: &Endpoint, request: &impl Serialize, timeout: Duration) -> Result<R, CallError> {
+        self.exchange(&ToServer { endpoint, timeout }, request, None)
+    }
+
+    /// Sends a request, and returns the reply. A daemon that is older than 0.5.0 is refused before it executes anything.
+    pub fn exchange(
+        &mut self,
+        transport: &dyn Transport,
+        request: &impl Serialize,
+        token: Option<&str>,
+    ) -> Result<R, CallError> {
+        let mut ending = self.attempt(transport, &self.encode(VERSION, request, token)?)?;
+        if matches!(&ending, Ending::BaseError(error) if error.code() == ErrorCode::Unsupported) {
+            self.check_release(transport, token)?;
+            ending = self.attempt(transport, &self.encode(BASE_VERSION, request, token)?)?;
+        }
+        match ending {
+            Ending::Reply(reply) => Ok(reply),
+            Ending::Error(error) | Ending::BaseError(error) => Err(CallError::Refused(error)),
+            Ending::UncodedError => Err(too_old(transport)),
+        }
+    }
+
+    /// Fails unless a daemon that accepts only [`BASE_VERSION`] is of release 0.5.0.
+    ///
+    /// Only operators may ask for its status. So this names a request that came with 0.5.0, and leaves out its argument.
+    /// The parser's answer tells the releases apart, whoever asks, and nothing is executed or logged.
+    fn check_release(&mut self, transport: &dyn Transport, token: Option<&str>) -> Result<(), CallError> {
+        let probe = serde_json::json!({ "do": "runs", "ask": { "op": "take_news" } });
+        match self.attempt(transport, &self.encode(BASE_VERSION, &probe, token)?)? {
+            Ending::BaseError(error) => match error.code() {
+                ErrorCode::Unsupported => Ok(()),
+                ErrorCode::UnknownRequest => Err(too_old(transport)),
+                _ => Err(CallError::Refused(error)),
+            },
+            Ending::UncodedError => Err(too_old(transport)),
+            // A newer daemon has taken over meanwhile.
+            Ending::Reply(_) | Ending::Error(_) => Ok(()),
+        }
+    }
+
     /// Encodes a request, without its newline.
-    pub fn encode(&self, request: &impl Serialize, token: Option<&str>) -> Result<Vec<u8>, CallError> {
+    fn encode(&self, version: u32, request: &impl Serialize, token: Option<&str>) -> Result<Vec<u8>, CallError> {
         let token = token.map(str::to_owned);
-        let line = RequestLine { version: VERSION, request, token, progress: self.progress.is_some() };
+        let line = RequestLine { version, request, token, progress: self.progress.is_some() };
         let line = serde_json::to_vec(&line).map_err(malformed)?;
         if line.len() as u64 >= MAX_REQUEST_BYTES {
             let error = error!(LimitExceeded, "the request is longer than {MAX_REQUEST_BYTES} bytes");
@@ -119,22 +213,35 @@ impl<R: DeserializeOwned> Receiver<'_, R> {
         Ok(line)
     }
 
-    /// Returns the reply in a line, or passes the line on.
-    pub fn accept(&mut self, line: &[u8]) -> Result<Option<R>, CallError> {
+    fn attempt(&mut self, transport: &dyn Transport, request: &[u8]) -> Result<Ending<R>, CallError> {
+        let mut result = None;
+        let ended = transport.send(request, &mut |line| {
+            result = self.accept(line).transpose();
+            if result.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        result.unwrap_or_else(|| Err(ended.err().unwrap_or_else(CallError::closed)))
+    }
+
+    /// Returns a line if it is the last, and otherwise passes it on.
+    fn accept(&mut self, line: &[u8]) -> Result<Option<Ending<R>>, CallError> {
         #[derive(Deserialize)]
         struct Versioned {
             version: u32,
         }
         let Versioned { version } = serde_json::from_slice(line).map_err(malformed)?;
-        if version != VERSION {
+        if version != BASE_VERSION {
             return Err(CallError::Refused(error!(
                 Unsupported,
-                "the daemon speaks version {version} of the control protocol, but this nexus-fuse speaks version {VERSION}"
+                "the daemon replies in version {version} of the control protocol, which this nexus-fuse cannot read"
             )));
         }
         match serde_json::from_slice::<Fields<R>>(line).map_err(malformed)? {
-            Fields { error: Some(text), code, hint, .. } => Err(CallError::Refused(decode_error(&text, code, hint))),
-            Fields { reply: Some(reply), .. } => Ok(Some(reply)),
+            Fields { error: Some(_), code: None, .. } => Ok(Some(Ending::UncodedError)),
+            Fields { error: Some(text), code: Some(code), hint, accepts, .. } => {
+                let error = decode_error(&text, code, hint);
+                Ok(Some(if accepts.is_some() { Ending::Error(error) } else { Ending::BaseError(error) }))
+            }
+            Fields { reply: Some(reply), .. } => Ok(Some(Ending::Reply(reply))),
             Fields { part: Some(part), .. } => (self.parts)(part).map(|()| None).map_err(CallError::Refused),
             Fields { progress: Some(text), .. } => {
                 self.progress.inspect(|progress| progress(&text));
@@ -143,22 +250,28 @@ impl<R: DeserializeOwned> Receiver<'_, R> {
             _ => Err(CallError::Malformed(io::Error::new(io::ErrorKind::InvalidData, "empty reply"))),
         }
     }
+}
 
-    /// Sends a request to a server, and returns the reply. `timeout` applies to each line.
-    pub fn call(&mut self, endpoint: &Endpoint, request: &impl Serialize, timeout: Duration) -> Result<R, CallError> {
-        let request = self.encode(request, None)?;
-        let mut result = None;
-        let ended = crate::control(endpoint, &request, timeout, &mut |line| {
-            result = self.accept(line).transpose();
-            if result.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        });
-        result.unwrap_or_else(|| Err(ended.map_or_else(CallError::Connect, |()| CallError::closed())))
-    }
+/// The refusal of a daemon that is older than 0.5.0. Its program may have been replaced, so the advice does not need that.
+fn too_old(transport: &dyn Transport) -> CallError {
+    let stop = match transport.daemon_pid() {
+        Some(pid) => format!("`kill {pid}`"),
+        None => "SIGTERM on its machine".to_owned(),
+    };
+    let error = error!(
+        UnknownRequest,
+        "the daemon is older than 0.5.0, so nexus-fuse {} cannot work with it",
+        env!("CARGO_PKG_VERSION")
+    );
+    CallError::Refused(error.hint(format!(
+        "stop it with {stop}, which unmounts its volume, and then mount or serve the same data with this release. If it \
+         shares zones or must stay mounted, upgrade it to 0.5.0 first, with that release's nexus-fuse"
+    )))
 }
 
 impl CallError {
     /// The error for a connection that ends before the reply.
-    pub fn closed() -> CallError {
+    fn closed() -> CallError {
         CallError::Malformed(io::Error::new(io::ErrorKind::UnexpectedEof, "connection closed without a reply"))
     }
 }
@@ -167,32 +280,17 @@ fn malformed(error: serde_json::Error) -> CallError {
     CallError::Malformed(error.into())
 }
 
-fn decode_error(text: &str, code: Option<ErrorCode>, hint: Option<String>) -> CodedError {
-    if let Some(error) = unknown_request(text).filter(|_| matches!(code, None | Some(ErrorCode::Unsupported))) {
+fn decode_error(text: &str, code: ErrorCode, hint: Option<String>) -> CodedError {
+    if code == ErrorCode::Unsupported
+        && let Some(error) = unknown_request(text)
+    {
         return error;
     }
-    let Some(code) = code else { return decode_released_error(text) };
     let message = hint.as_ref().and_then(|hint| text.strip_suffix(hint.as_str())?.strip_suffix(": "));
     match message.zip(hint) {
         Some((message, hint)) => CodedError::new(code, message).hint(hint),
         None => CodedError::new(code, text),
     }
-}
-
-/// Guesses the code of an error from a daemon of release 0.1.0, which sends only its text.
-fn decode_released_error(text: &str) -> CodedError {
-    const WORDS: [(&str, ErrorCode); 8] = [
-        ("permission denied", ErrorCode::PermissionDenied),
-        ("there is none of that name", ErrorCode::NotFound),
-        ("there is no snapshot", ErrorCode::NotFound),
-        ("there is no branch", ErrorCode::NotFound),
-        ("already exists", ErrorCode::AlreadyExists),
-        ("it is in use", ErrorCode::Busy),
-        ("depends on", ErrorCode::Busy),
-        ("this build cannot use", ErrorCode::Unsupported),
-    ];
-    let found = WORDS.iter().find(|(words, _)| text.contains(words));
-    CodedError::new(found.map_or(ErrorCode::Unknown, |(_, code)| *code), text)
 }
 
 /// Explains the parser's error for a request or field that the daemon does not know, which lists all that it knows.
@@ -212,8 +310,22 @@ fn unknown_request(parser_error: &str) -> Option<CodedError> {
 mod tests {
     use super::*;
 
+    /// A daemon that answers every request with one line.
+    struct Answers(Vec<u8>);
+
+    impl Transport for Answers {
+        fn send(&self, _: &[u8], on_line: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> Result<(), CallError> {
+            assert!(on_line(&self.0).is_break());
+            Ok(())
+        }
+
+        fn daemon_pid(&self) -> Option<u32> {
+            None
+        }
+    }
+
     fn error_in(line: &[u8]) -> CodedError {
-        match (Receiver::<u8> { parts: &mut |_| Ok(()), progress: None }).accept(line) {
+        match (Receiver::<u8> { parts: &mut |_| Ok(()), progress: None }).exchange(&Answers(line.to_vec()), &0, None) {
             Err(CallError::Refused(error)) => error,
             other => panic!("{other:?}"),
         }
@@ -224,16 +336,16 @@ mod tests {
         let error = error!(InvalidInput, "\"a depends on b\" is not a directory").hint("name one");
         let line = ReplyLine::<u8>::Result(Err(error.clone())).encode().unwrap();
         assert_eq!(error_in(&line), error);
-        let json: serde_json::Value = serde_json::from_slice(&line).unwrap();
-        assert_eq!(json["error"], error.to_string(), "a released client reads only this key");
     }
 
     #[test]
-    fn the_errors_of_a_released_daemon_get_codes() {
-        let code = |text: &str| error_in(format!(r#"{{"version":1,"error":"{text}"}}"#).as_bytes()).code();
-        assert_eq!(code("permission denied: no token"), ErrorCode::PermissionDenied);
-        assert_eq!(code("there is no branch named b"), ErrorCode::NotFound);
-        assert_eq!(code("invalid request: unknown variant `later`, expected one of `a`"), ErrorCode::UnknownRequest);
-        assert_eq!(code("no, thanks"), ErrorCode::Unknown);
+    fn a_request_that_the_daemon_does_not_know_is_explained_with_this_version() {
+        for unknown in ["variant", "field"] {
+            let error = error!(Unsupported, "invalid request: unknown {unknown} `later`, expected one of `a`, `b`");
+            let error = error_in(&ReplyLine::<u8>::Result(Err(error)).encode().unwrap());
+            let cause = concat!("`later`: the daemon is older than this nexus-fuse ", env!("CARGO_PKG_VERSION"));
+            assert_eq!(error.code(), ErrorCode::UnknownRequest);
+            assert!(error.to_string().contains(cause), "{error}");
+        }
     }
 }
