@@ -40,7 +40,7 @@ fn local(mount: Option<&Path>, principal: Option<&str>, token: Option<Token>) ->
         return Err(error!(InvalidInput, "{} is a remote mount", volume.name())
             .hint("use its files directly, or give --server"));
     }
-    let client = volume.client_with(token).map_err(|error| volume.explain(error))?;
+    let client = volume.local_client(token).map_err(|error| volume.explain(error))?;
     let request = Request::Connect { principal: principal.map(str::to_owned) };
     Ok(Endpoint::Local(Arc::new(move || {
         let (ours, theirs) = UnixStream::pair()?;

@@ -2,26 +2,15 @@
 
 use nexus_client::find::Volume;
 use nexus_control::calls;
-use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode};
+use nexus_errors::{CodedResult, ErrorCode, OrCode};
 use nexus_services::api::{ItemState, Request, Review, ReviewQuery};
 use serde::de::DeserializeOwned;
 
 use crate::output::warn;
 
-/// Whether a daemon has refused a query because its release does not know it. The code depends on the release and on the
-/// caller's level.
-pub fn is_unknown_query(error: &CodedError) -> bool {
-    use ErrorCode::*;
-    matches!(error.code(), InvalidState | PermissionDenied | UnknownRequest | Unknown)
-}
-
-/// Sends a query. A daemon of a release that cannot tell has an empty answer.
-pub fn ask<T: DeserializeOwned + Default>(volume: &Volume, query: ReviewQuery) -> CodedResult<T> {
-    match volume.call(calls::review(Box::new(query))) {
-        Ok(json) => serde_json::from_str(&json).or_code(ErrorCode::Protocol),
-        Err(error) if is_unknown_query(&error) => Ok(T::default()),
-        Err(error) => Err(error),
-    }
+/// Sends a query.
+pub fn ask<T: DeserializeOwned>(volume: &Volume, query: ReviewQuery) -> CodedResult<T> {
+    serde_json::from_str(&volume.call(calls::review(Box::new(query)))?).or_code(ErrorCode::Protocol)
 }
 
 /// The states of the rules before a change.

@@ -16,7 +16,6 @@ use serde::de::DeserializeOwned;
 
 use crate::exit::CommandResult;
 use crate::output::{Format, check_status, print_line, warn};
-use crate::review::is_unknown_query;
 
 /// The `--mount` flag of a command and its subcommands.
 #[derive(Args, Debug, Clone)]
@@ -81,19 +80,15 @@ pub fn change(volume: &Volume, request: Request, done: &str) -> CommandResult {
     crate::review::send(volume, request, || print_line(done))?
 }
 
-/// Asks about the members of zones. Returns `None` if the daemon is of a release that cannot tell.
-pub fn ask_about_members<T: DeserializeOwned>(volume: &Volume, query: &MemberQuery) -> CodedResult<Option<T>> {
-    match volume.call(calls::zone_members(Box::new(query.clone()))) {
-        Ok(json) => serde_json::from_str(&json).or_code(ErrorCode::Protocol),
-        Err(error) if is_unknown_query(&error) => Ok(None),
-        Err(error) => Err(error),
-    }
+/// Asks about the members of zones.
+pub fn ask_about_members<T: DeserializeOwned>(volume: &Volume, query: &MemberQuery) -> CodedResult<T> {
+    serde_json::from_str(&volume.call(calls::zone_members(Box::new(query.clone())))?).or_code(ErrorCode::Protocol)
 }
 
 /// Warns if users and grants do not reach the other members of the zone at `path`, where that matters.
 pub fn warn_of_unshared_rights(volume: &Volume, occasion: Occasion, path: &Path) {
     match ask_about_members::<Vec<String>>(volume, &MemberQuery::Notices { occasion, path: RawPath(path.to_owned()) }) {
-        Ok(notices) => notices.iter().flatten().for_each(|notice| warn(notice)),
+        Ok(notices) => notices.iter().for_each(|notice| warn(notice)),
         Err(error) => warn(&format!("cannot tell whether other members share this node's users and grants: {error}")),
     }
 }
@@ -101,7 +96,7 @@ pub fn warn_of_unshared_rights(volume: &Volume, occasion: Occasion, path: &Path)
 /// Warns if other grants may still give `user` access to `path`.
 pub fn warn_of_other_grants(volume: &Volume, user: &str, path: RawPath) {
     match ask_about_members::<Vec<String>>(volume, &MemberQuery::OtherGrants { user: user.to_owned(), path }) {
-        Ok(notices) => notices.iter().flatten().for_each(|notice| warn(notice)),
+        Ok(notices) => notices.iter().for_each(|notice| warn(notice)),
         Err(error) => warn(&format!("cannot tell whether other grants still give access: {error}")),
     }
 }

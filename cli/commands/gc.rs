@@ -52,7 +52,7 @@ pub fn run(args: &GcArgs) -> CommandResult {
         if args.end_takeover {
             volume.send(BackupRequest::EndTakeovers)?;
         }
-        // The daemon of an earlier release keeps none.
+        // The list only adds to the report, so a failure to get it does not stop the collection.
         let backups = || volume.call(calls::list_backups()).unwrap_or_default();
         let mut dropped = backups();
         let copied_before = copied_bytes(&volume);
@@ -113,7 +113,7 @@ fn check_is_meant(volume: &find::Volume) -> CodedResult<()> {
 
 /// The live content that the daemon has copied in compactions so far, if it says.
 fn copied_bytes(volume: &find::Volume) -> Option<u64> {
-    let own = volume.call(calls::status()).ok()?.activity?.gc_copied_bytes;
+    let own = volume.call(calls::status()).ok()?.activity.gc_copied_bytes;
     let of_zones: u64 = stores_of(volume).ok()?.values().map(|store| store.gc_copied_bytes).sum();
     Some(own.saturating_add(of_zones))
 }

@@ -127,7 +127,6 @@ pub fn run(args: &JoinArgs) -> CommandResult {
             .ok_or(error)?,
     };
     let outcome = on_empty_directory(directory, |volume, path, inode| {
-        args.store.check(volume)?;
         if let Source::Invitation(Some(invite)) = &source {
             warn_of_lacking_room(volume, invite);
         }

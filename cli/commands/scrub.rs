@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::args::VolumeSelector;
 use crate::exit::CommandResult;
-use crate::output::{Format, check_status, count, size, warn};
+use crate::output::{Format, check_status, count, size};
 use crate::progress::Progress;
 
 const EXAMPLES: &str = "\
@@ -34,22 +34,9 @@ pub struct ScrubArgs {
     format: Format,
 }
 
-/// It only warns, since scripts must keep working between an upgrade and the daemon's restart.
-fn warn_of_old_daemon(volume: &find::Volume) {
-    // The scrub itself reports a daemon that does not answer.
-    let Ok(status) = volume.status(STEP_TIMEOUT) else { return };
-    if status.version == "0.4.0" && status.backup.is_some_and(|backup| backup.kept.is_some()) {
-        warn(
-            "the daemon is still 0.4.0. If a backup is damaged, it deletes the earlier ones when this scrub ends. To \
-             keep them, press Ctrl-C, and restart the daemon or mount again first",
-        );
-    }
-}
-
 /// Runs the command.
 pub fn run(args: &ScrubArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
-    warn_of_old_daemon(&volume);
     let mut cursor = Some(0);
     let mut total_blobs = 0;
     let mut total_bytes = 0;

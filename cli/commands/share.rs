@@ -108,17 +108,11 @@ pub fn run(args: &ShareArgs) -> CommandResult {
     };
     let ttl_sec = args.ttl.as_secs();
     let mode = args.mode.unwrap_or_default();
-    let call = match (setup, args.ids) {
-        (Some(setup), ids) => {
-            let share =
-                NewShare { inode, name: name.clone(), ttl_sec, replicas: args.replicas, open: args.open, mode, ids };
-            calls::share_with_store(share, setup)
-        }
-        // Daemons of 0.1.0 (de83ad5) know only this request.
-        (None, None) if mode == ZoneMode::default() => {
-            calls::share(inode, name.clone(), ttl_sec, args.replicas, args.open)
-        }
-        (None, ids) => calls::share_with(inode, name.clone(), ttl_sec, args.replicas, args.open, mode, ids),
+    let share =
+        NewShare { inode, name: name.clone(), ttl_sec, replicas: args.replicas, open: args.open, mode, ids: args.ids };
+    let call = match setup {
+        Some(setup) => calls::share_with_store(share, setup),
+        None => calls::share(share),
     };
     let dir = crate::snapshots::directory(&args.path).ok();
     let snapshots = volume.call(calls::list_snapshots(dir, false)).unwrap_or_default();

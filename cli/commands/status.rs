@@ -159,7 +159,7 @@ fn query_each(target: Option<&Path>, complete: fn(&find::Volume, &mut Status)) -
 fn add_snapshot_space(volume: &find::Volume, status: &mut Status) {
     match volume.call_within(calls::snapshot_space(), TIMEOUT) {
         Ok(space) => status.snapshots = Some(space),
-        Err(error) if find::is_unknown_request(&error) || volume.private_folder().is_some() => {}
+        Err(_) if volume.private_folder().is_some() => {}
         Err(problem) => warn(&format!("cannot measure the snapshots of {}: {problem}", volume.name())),
     }
 }
@@ -295,7 +295,6 @@ fn summary(status: &Status, zone_stores: &ZoneStoreMap) -> Vec<String> {
     if status.mounts.is_empty() {
         lines.push(format!("{}: {health}", printable(&status.data)));
     }
-    // Daemons of 0.1.0 (de83ad5) report problems, but no conditions.
     lines.extend(problems.iter().map(|problem| field("Error", problem)));
     lines.extend(conditions.iter().filter(|condition| !condition.is_error()).map(condition_line));
     for zone in &status.shared_zones {

@@ -16,7 +16,6 @@ use nexus_control::{
 };
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_kernel::util::text::printable;
-use nexus_mount::mounting::table;
 use nexus_server::SNAPSHOTS_DIR;
 
 use crate::output::{Format, count, warn};
@@ -157,17 +156,6 @@ pub fn ask_with_report(
     Ok((report, reply))
 }
 
-/// Has Linux write back what programs have stored through shared mappings. Written back after a merge or restore, such
-/// a page would overwrite the result. The daemon does this itself from release 0.2.0 on, but 0.1.0 does not.
-pub fn write_back_mappings(volume: &Volume) {
-    let mounts = table::mounts().unwrap_or_default();
-    for entry in mounts.iter().filter(|entry| !entry.is_read_only() && find::is_mount_of(volume, entry)) {
-        // syncfs(2) may only start the writes. The reply to statfs(2) shows that the daemon has received them.
-        let sync = |dir: std::fs::File| rustix::fs::syncfs(&dir).and_then(|()| rustix::fs::fstatfs(&dir));
-        let _ = std::fs::File::open(&entry.target).map(sync);
-    }
-}
-
 /// Says on standard error which changed paths a diff or merge has left out, and which ignore rules it could not read.
 pub fn warn_of_left_out(ChangeReport { left_out, notes, .. }: &ChangeReport) {
     notes.iter().for_each(|note| warn(note));
@@ -187,7 +175,7 @@ pub fn first_paths<'a>(paths: impl IntoIterator<Item = &'a RawPath>, total: u64)
     named.chain((total > NAMED_PATHS as u64).then(|| "...".to_owned())).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the directory of a snapshot, unless the daemon does not tell.
+/// Returns the directory of a snapshot, unless the caller may not see it, or the request fails.
 pub fn snapshot_directory(volume: &Volume, snapshot: &NameRef) -> Option<DirectoryStatus> {
     let mut found = volume.call(calls::snapshots_named(snapshot.name.clone())).ok()?;
     found.retain(|one| one.name == snapshot.name);
@@ -197,17 +185,9 @@ pub fn snapshot_directory(volume: &Volume, snapshot: &NameRef) -> Option<Directo
     found.pop().map(|one| one.of)
 }
 
-/// Returns the directory that a branch merges into, unless the daemon does not tell.
+/// Returns the directory that a branch merges into, unless the caller may not see it, or the request fails.
 pub fn branch_directory(volume: &Volume, name: &str) -> Option<DirectoryStatus> {
     volume.call(calls::list_branches()).ok()?.into_iter().find(|branch| branch.name == name)?.parent
-}
-
-/// Explains such a refusal, if it is one, as that of a flag.
-pub fn explain_unknown(error: CodedError, flag: &str) -> CodedError {
-    if !find::is_unknown_request(&error) {
-        return error;
-    }
-    error!(UnknownRequest, "the daemon is too old for {flag}").hint("upgrade it. Nothing was changed")
 }
 
 /// A directory as a table cell.

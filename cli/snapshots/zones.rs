@@ -122,9 +122,7 @@ pub fn warn_of_unscheduled(volume: &Volume, schedules: &[ScheduleStatus]) {
 
 /// Warns if the zone that has just been mounted at `path` is below a schedule, which does not cover it.
 pub fn warn_of_schedules_above(volume: &Volume, path: &Path) {
-    // Daemons of 0.2.0 know only the second request.
-    let schedules =
-        volume.call(calls::known_schedules()).or_else(|_| volume.call(calls::list_schedules(None))).unwrap_or_default();
+    let schedules = volume.call(calls::known_schedules()).unwrap_or_default();
     let mut zones = InnerZones::below(volume, schedules.iter().map(|schedule| &schedule.of));
     zones.0.retain(|place, _| place == path);
     warn_unscheduled(zones, &schedules);

@@ -11,7 +11,6 @@ pub struct Health {
     /// The messages of the conditions that are errors.
     pub problems: Vec<String>,
     /// All errors and warnings.
-    #[serde(default)]
     pub conditions: Vec<Condition>,
 }
 

@@ -7,7 +7,7 @@ use nexus::zones::ZoneIds;
 use nexus_services::api::{self, Level};
 use serde_json::Value;
 
-use super::{QuotaRequest, Request, RunRequest, SnapshotRequest, ZoneRequest};
+use super::{NewShare, QuotaRequest, Request, RunRequest, SnapshotRequest, ZoneRequest};
 
 /// The arguments that a description has. All others are left out, since invitations, URLs and key commands are secret.
 const DESCRIBED_ARGUMENTS: &[&str] = &[
@@ -191,8 +191,12 @@ impl Request {
         }
     }
 
-    /// Its name in the protocol, such as `status` or `zone share`.
+    /// Its name in the protocol, such as `status` or `zone invite`.
     pub fn name(&self) -> String {
+        // Messages and the audit log use the one of its two names that is also the command's.
+        if matches!(self, Request::Zone { ask: ZoneRequest::Share(_) }) {
+            return "zone share".to_owned();
+        }
         let json = serde_json::to_value(self).unwrap_or_default();
         let words = ["/do", "/ask/zone", "/ask/op"].into_iter().filter_map(|tag| json.pointer(tag)?.as_str());
         words.collect::<Vec<_>>().join(" ")
@@ -211,8 +215,8 @@ fn zone_level(request: &ZoneRequest) -> Level {
     use ZoneRequest::*;
     match request {
         // It gives the files to the daemon's user for good, who may be root.
-        ShareWith { ids: Some(ZoneIds::Own), .. } => Level::Admin,
-        List | Probe | Share { .. } | ShareWith { .. } | Invite { .. } => Level::Operator,
+        Share(NewShare { ids: Some(ZoneIds::Own), .. }) => Level::Admin,
+        List | Probe | Share(_) | Invite { .. } => Level::Operator,
         MemberWriter { .. } | NestedMemberships { .. } => Level::Admin,
         Join { .. } | JoinByPath { .. } | Witness { .. } | Leave { .. } => Level::Admin,
         Create { .. } | Mount { .. } | Unmount { .. } | Destroy { .. } | Recover { .. } => Level::Admin,

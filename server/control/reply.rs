@@ -171,7 +171,6 @@ pub enum Reply {
         /// Bytes that await upload.
         only_here: u64,
         /// Bytes written by other members of a zone.
-        #[serde(default)]
         of_others: u64,
         /// The cache's capacity, or `None` if the volume has no remote store.
         limit: Option<u64>,
@@ -193,10 +192,8 @@ pub enum Reply {
         /// The open zones.
         zones: Vec<super::zones::SharedZoneStatus>,
         /// Zones that failed to open.
-        #[serde(default)]
         closed: Vec<super::zones::FailedZoneStatus>,
         /// Zones that are mounted in the volume, but that this node has not joined.
-        #[serde(default)]
         elsewhere: Vec<super::zones::UnjoinedZone>,
     },
     /// Free-form text, such as an invitation or a note for the user.

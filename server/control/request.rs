@@ -170,7 +170,7 @@ pub enum Request {
     },
     /// Unmount, close the volume and exit.
     Unmount,
-    /// Attach a bucket, with modification times kept in object metadata. 0.1.0 (de83ad5) refuses this request.
+    /// Attach a bucket, with modification times kept in object metadata.
     AttachKeepingMtime {
         /// The absolute path of the directory.
         target: PathBuf,
@@ -332,8 +332,8 @@ pub struct StorePlace {
     /// The profile in that file.
     #[serde(default)]
     pub profile: Option<String>,
-    /// Whether to do without conditional writes. Left out if false, so that 0.1.0 (de83ad5) accepts the request.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Whether to do without conditional writes.
+    #[serde(default)]
     pub no_fencing: bool,
 }
 

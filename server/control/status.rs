@@ -66,9 +66,8 @@ pub struct Status {
     /// Its server, if it listens for clients or has had a local one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<ServerStatus>,
-    /// What the daemon has done since it started. 0.1.0 (de83ad5) does not report it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub activity: Option<super::Activity>,
+    /// What the daemon has done since it started.
+    pub activity: super::Activity,
 }
 
 impl Status {
@@ -103,7 +102,6 @@ pub struct ClientStatus {
     /// Its open files and directories.
     pub handles: u64,
     /// The branch or snapshot that it has open, as in `branch NAME`.
-    #[serde(default)]
     pub workspace: Option<String>,
 }
 
@@ -137,13 +135,11 @@ pub struct AttachmentStatus {
     /// Whether it is mounted there.
     pub mounted: bool,
     /// Files that await upload.
-    #[serde(default)]
     pub waiting_files: usize,
     /// Its request and bandwidth limits.
     #[serde(default, skip_serializing_if = "crate::attachments::SpecLimits::is_empty")]
     pub limits: crate::attachments::SpecLimits,
     /// Its request counters, named after the directory.
-    #[serde(default)]
     pub store: StoreStatus,
 }
 
@@ -215,7 +211,6 @@ pub struct BackupStatus {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StoreStatus {
     /// Its name in the volume.
-    #[serde(default)]
     pub name: String,
     /// Its URL.
     pub url: String,
@@ -251,25 +246,18 @@ pub struct StoreStatus {
     /// Requests that failed after all retries.
     pub failures: u64,
     /// Attempts that got no response or a retryable error.
-    #[serde(default)]
     pub failed_tries: u64,
     /// Requests that were delayed by the store's limits.
-    #[serde(default)]
     pub throttled: u64,
     /// Their total delay in milliseconds.
-    #[serde(default)]
     pub throttled_ms: u64,
     /// Reads served entirely from the local cache.
-    #[serde(default)]
     pub cache_hits: u64,
     /// Bytes read by cache hits.
-    #[serde(default)]
     pub cache_hit_bytes: u64,
     /// Reads that waited for the store.
-    #[serde(default)]
     pub cache_misses: u64,
     /// Bytes read by cache misses.
-    #[serde(default)]
     pub cache_miss_bytes: u64,
     /// Bytes uploaded.
     pub bytes_up: u64,

@@ -13,18 +13,10 @@ use super::{RawPath, StorePlace};
 #[serde(tag = "zone", rename_all = "snake_case", deny_unknown_fields)]
 pub enum ZoneRequest {
     /// Turn a directory into a zone. Returns an invitation.
-    Share {
-        /// The directory's inode number.
-        inode: u64,
-        /// The new zone's name.
-        name: String,
-        /// The invitation's lifetime in seconds.
-        ttl_sec: u64,
-        /// The replication factor, or `None` for the default.
-        replicas: Option<u32>,
-        /// Whether members of the parent zone may join without an invitation.
-        open: bool,
-    },
+    ///
+    /// Release 0.5.0 sends both names, and takes a mode and ids only under the longer one.
+    #[serde(rename = "share_with", alias = "share")]
+    Share(NewShare),
     /// Join a zone, and mount it on an empty directory.
     Join {
         /// The invitation, or `None` to join the open zone that is already mounted on the directory.
@@ -194,23 +186,6 @@ pub enum ZoneRequest {
     },
     /// List all zones, after probing their members.
     Probe,
-    /// Turn a directory into a zone with the given settings. Returns an invitation.
-    ShareWith {
-        /// The directory's inode number.
-        inode: u64,
-        /// The new zone's name.
-        name: String,
-        /// The invitation's lifetime in seconds.
-        ttl_sec: u64,
-        /// The replication factor, or `None` for the default.
-        replicas: Option<u32>,
-        /// Whether members of the parent zone may join without an invitation.
-        open: bool,
-        /// The zone's mode.
-        mode: ZoneMode,
-        /// What its user and group ids mean, or `None` for the default.
-        ids: Option<ZoneIds>,
-    },
     /// Set the mode.
     SetMode {
         /// The zone.
@@ -412,6 +387,7 @@ pub struct NewShare {
     /// Whether members of the parent zone may join without an invitation.
     pub open: bool,
     /// The zone's mode.
+    #[serde(default)]
     pub mode: ZoneMode,
     /// What its user and group ids mean, or `None` for the default.
     pub ids: Option<ZoneIds>,
@@ -521,15 +497,12 @@ pub struct SharedZoneStatus {
     /// This node's Raft role: leader, follower, candidate, learner or stopped.
     pub role: String,
     /// Whether this node is a witness.
-    #[serde(default)]
     pub witness: bool,
     /// When it was moved to the trash, in seconds since the Unix epoch.
-    #[serde(default)]
     pub trashed_since: Option<i64>,
     /// Whether a quorum is known to be reachable.
     pub has_quorum: bool,
     /// Whether another member has removed this node.
-    #[serde(default)]
     pub removed: bool,
     /// Whether the Raft group is quiescent: idle, with its timers stopped.
     pub resting: bool,
@@ -554,7 +527,6 @@ pub struct SharedZoneStatus {
     /// Bytes of replicas that this node stores for other members.
     pub mirror_bytes: u64,
     /// Blobs that members with access to the same bucket read from it directly.
-    #[serde(default)]
     pub bucket_objects: u64,
     /// Whether replication to this node is stalled because its disk is full.
     pub lacks_room: bool,
@@ -565,28 +537,20 @@ pub struct SharedZoneStatus {
     /// Its members.
     pub members: Vec<ZoneMember>,
     /// Its configured mount points, whether or not mounting succeeded.
-    #[serde(default)]
     pub places: Vec<std::path::PathBuf>,
     /// Under-replicated bytes, as reported by all members that responded.
-    #[serde(default)]
     pub under_replicated_bytes: u64,
     /// What is wrong with it or its members.
-    #[serde(default)]
     pub conditions: Vec<Condition>,
     /// Its mode: `strong`, `fast` or `eventual`.
-    #[serde(default = "default_mode")]
     pub mode: String,
     /// What its user and group ids mean: `own`, `names` or `numeric`.
-    #[serde(default = "default_ids")]
     pub ids: String,
     /// This node's offline work, unless it is online.
-    #[serde(default)]
     pub offline: Option<OfflineWork>,
     /// The number of unresolved conflicts.
-    #[serde(default)]
     pub conflicts: u64,
     /// In an eventual zone, how long the base of an absent member's changes is kept, in seconds.
-    #[serde(default)]
     pub retention_sec: Option<u64>,
 }
 
@@ -620,14 +584,6 @@ pub struct ZoneConflictStatus {
     pub time: i64,
 }
 
-fn default_mode() -> String {
-    ZoneMode::default().to_string()
-}
-
-fn default_ids() -> String {
-    ZoneIds::default().to_string()
-}
-
 /// A zone that failed to open.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FailedZoneStatus {
@@ -638,7 +594,6 @@ pub struct FailedZoneStatus {
     /// Why it failed to open, and what to do about it.
     pub why: String,
     /// Its configured mount points.
-    #[serde(default)]
     pub places: Vec<std::path::PathBuf>,
 }
 
@@ -713,7 +668,6 @@ pub struct ZoneMember {
     /// Whether it is a voter.
     pub votes: bool,
     /// Whether it is a witness, which stores no files.
-    #[serde(default)]
     pub witness: bool,
     /// Whether it is the leader.
     pub leads: bool,
@@ -722,9 +676,7 @@ pub struct ZoneMember {
     /// Its replication lag in log entries, if this node is the leader or has just probed it.
     pub lag: Option<u64>,
     /// The scope of its write delegation, if it holds one: `all` or `part`.
-    #[serde(default)]
     pub alone: Option<String>,
     /// Whether it responded to a probe just now; absent if there was none.
-    #[serde(default)]
     pub reachable: Option<bool>,
 }

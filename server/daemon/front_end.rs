@@ -245,7 +245,7 @@ pub trait Daemon: Send + Sync {
 }
 
 /// The front end of a server that mounts nothing.
-pub(crate) struct NoMounts(pub Arc<Exports>);
+pub struct NoMounts(pub Arc<Exports>);
 
 impl Mounts for NoMounts {
     fn exports(&self) -> &Arc<Exports> {

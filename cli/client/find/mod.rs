@@ -119,12 +119,12 @@ impl Volume {
             None if self.is_on_server() => {
                 connect::server_flags().endpoint().map(Client::of_endpoint).map_err(ControlError::Refused)
             }
-            None => self.client_with(None),
+            None => self.local_client(None),
         }
     }
 
     /// A client for its local daemon, which presents `token` instead of that of the process.
-    pub fn client_with(&self, token: Option<Token>) -> Result<Client, ControlError> {
+    pub fn local_client(&self, token: Option<Token>) -> Result<Client, ControlError> {
         if let Some(folder) = self.private_folder() {
             private::wake(&folder)?;
             if token.is_none() && connect::server_flags().token_file.is_none() {
@@ -191,11 +191,10 @@ impl Volume {
     /// Turns a failed request into a message for the user.
     pub fn explain(&self, error: ControlError) -> CodedError {
         if let ControlError::Refused(refusal) = &error
-            && is_unknown_request(refusal)
+            && refusal.code() == ErrorCode::UnknownRequest
             && let Some(folder) = self.private_folder()
         {
-            return error!(UnknownRequest, "your private daemon is too old for this command or one of its flags")
-                .hint(private::upgrade_advice(&folder));
+            return private::with_upgrade_advice(refusal, &folder);
         }
         match error {
             ControlError::NobodyThere(_) if self.shared_socket().is_some() => {
@@ -447,7 +446,7 @@ fn warn_if_within_another(default: &Volume) {
     }
 }
 
-/// The default volume if it exists and `is_usable`, as in 0.1.0; else [`nearest`].
+/// The default volume if it exists and `is_usable`; else [`nearest`].
 fn unnamed(file: Option<&Path>, is_usable: fn(&Path) -> bool) -> CodedResult<Volume> {
     let is_in_remote = || std::env::current_dir().is_ok_and(|here| RemoteMount::around(&here).is_some());
     let is_tracked = || std::env::current_dir().is_ok_and(|here| private::around(&here).is_some());
@@ -540,17 +539,6 @@ pub fn resolve_parents(path: &Path) -> Option<PathBuf> {
         }
     }
     Some(resolved)
-}
-
-/// Whether a request failed because the daemon is too old to know it.
-pub fn is_unknown_request(error: &CodedError) -> bool {
-    error.code() == ErrorCode::UnknownRequest
-}
-
-/// The error for a feature that came with version 0.2.0.
-pub fn needs_newer_daemon(feature: &str) -> CodedError {
-    error!(UnknownRequest, "{feature} needs a daemon of version 0.2.0 or later")
-        .hint("upgrade it, and mount the volume again")
 }
 
 #[cfg(test)]

@@ -2,17 +2,15 @@
 //! daemon is started.
 
 use std::path::Path;
-use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nexus::data_dir::{DataDir, Holder, Layout};
 use nexus_control::{Client, PrivateFolder, calls};
-use nexus_errors::CodedResult;
+use nexus_errors::{CodedError, CodedResult, ErrorCode};
 
-use super::{STEP_TIMEOUT, Volume, is_unknown_request};
+use super::{STEP_TIMEOUT, Volume};
 use crate::connect;
-use crate::notice::warn;
 
 /// How long another daemon may take to start or to exit.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,8 +54,11 @@ pub fn wake(folder: &PrivateFolder) -> CodedResult<()> {
     let start = Instant::now();
     while let Err(unanswered) = client.call(calls::limit_saved_versions(None), STEP_TIMEOUT) {
         let is_held = || matches!(DataDir::holder(&folder.data()), Ok(Some(_)));
-        if start.elapsed() > START_TIMEOUT {
-            return Err(unanswered.into());
+        let unanswered = CodedError::from(unanswered);
+        if unanswered.code() == ErrorCode::UnknownRequest {
+            return Err(with_upgrade_advice(&unanswered, folder));
+        } else if start.elapsed() > START_TIMEOUT {
+            return Err(unanswered);
         } else if is_held() {
             std::thread::sleep(RETRY_DELAY);
         } else {
@@ -65,34 +66,17 @@ pub fn wake(folder: &PrivateFolder) -> CodedResult<()> {
             nexus_mount::daemon::private::start(folder).or_else(|error| if is_held() { Ok(()) } else { Err(error) })?;
         }
     }
-    if IS_CONSIDERED.load(Ordering::Relaxed) {
-        warn_if_outdated(folder);
-    }
     Ok(())
 }
 
-/// Says once that the daemon is of release 0.2.0, if it is. The user never started it, and steady use keeps it running.
-pub fn warn_if_outdated(folder: &PrivateFolder) {
-    static CHECKED: Once = Once::new();
-    CHECKED.call_once(|| {
-        // This request does nothing, and came with 0.3.0.
-        if let Err(error) = client(folder).call(calls::can_link_repository(), STEP_TIMEOUT)
-            && is_unknown_request(&error.into())
-        {
-            warn(&format!(
-                "warning: your private daemon still runs 0.2.0, whose undo and merge can damage repositories and \
-                 databases; {}",
-                upgrade_advice(folder)
-            ));
-        }
-    });
-}
-
-/// How to replace the daemon. It has no mount, so `restart` cannot.
-pub(super) fn upgrade_advice(folder: &PrivateFolder) -> String {
+/// Replaces the advice for a daemon that is too old. This one has no mount, and the user never started it.
+pub(super) fn with_upgrade_advice(refusal: &CodedError, folder: &PrivateFolder) -> CodedError {
     let step = match DataDir::holder(&folder.data()) {
         Ok(Some(Holder { pid: Some(pid), .. })) => format!("run `kill {pid}`"),
         _ => "leave it idle until it exits".to_owned(),
     };
-    format!("to upgrade it, end all your runs and sandboxes, then {step}")
+    CodedError::new(refusal.code(), refusal.message()).hint(format!(
+        "it is your private daemon. End your runs and sandboxes, then {step}. The next command starts a new one on the \
+         same data"
+    ))
 }

@@ -13,7 +13,7 @@ use super::references::warn_of_references;
 use crate::exit::CommandResult;
 use crate::output::{shell_word, warn};
 use crate::snapshots::zones::InnerZones;
-use crate::snapshots::{CommonArgs, directory, explain_unknown, hints, name, split_snapshot_path};
+use crate::snapshots::{CommonArgs, directory, hints, name, split_snapshot_path};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -68,7 +68,6 @@ pub fn run(args: &CreateArgs) -> CommandResult {
     let mut branch = volume.call(calls::create_branch(dir, args.name.clone(), from, at, quota_bytes))?;
     if let Some(ttl_sec) = args.ttl {
         branch = volume.call(calls::expire_branch(args.name.clone(), ttl_sec)).map_err(|error| {
-            let error = explain_unknown(error, "--ttl");
             match volume.send(SnapshotRequest::RemoveBranches { names: vec![args.name.clone()] }) {
                 Ok(()) => error,
                 Err(_) => error.reword(|error| format!("{error}; branch {} remains, and does not expire", args.name)),

@@ -46,9 +46,6 @@ pub(super) fn warn_of_references(volume: &Volume, branch: &BranchStatus, typed: 
     let dirs = sites.original.iter().chain(&sites.mounts).cloned().map(RawPath).collect();
     let lines = match volume.call_within(calls::find_references(branch.name.clone(), dirs), TIMEOUT) {
         Ok(references) => sites.describe(&references),
-        Err(error) if find::is_unknown_request(&error) => {
-            vec![format!("warning: {}", find::needs_newer_daemon("searching the branch for paths of the original"))]
-        }
         Err(problem) => vec![format!("warning: cannot search the branch for paths of the original: {problem}")],
     };
     lines.iter().for_each(|line| warn(line));

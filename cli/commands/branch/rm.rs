@@ -1,15 +1,14 @@
 //! `nexus-fuse branch rm`: unmounts and removes branches.
 
 use clap::Args;
-use nexus_client::find::is_unknown_request;
-use nexus_control::{PathSample, SnapshotRequest, UnmergedStatus, calls};
+use nexus_control::{PathSample, UnmergedStatus, calls};
 use serde_json::json;
 
 use crate::commands::undo::accept::holding_runs;
 use crate::exit::CommandResult;
 use crate::output::{check_status, count, warn};
 use crate::progress::Progress;
-use crate::snapshots::{CommonArgs, branch_directory, excludes, explain_unknown, first_paths};
+use crate::snapshots::{CommonArgs, branch_directory, excludes, first_paths};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,15 +43,7 @@ pub fn run(args: &RmArgs) -> CommandResult {
     let excludes_files = names.iter().map(excludes_file).collect();
     let holding: Vec<_> = names.iter().flat_map(|name| holding_runs(&volume, name)).collect();
     let call = calls::discard_branches(names.clone(), args.if_merged, excludes_files);
-    let (removed, unmerged) = match Progress::during("removing", || volume.call(call)) {
-        Ok(calls::Discarded { removed, unmerged }) => (removed, unmerged),
-        Err(error) if is_unknown_request(&error) && !args.if_merged => {
-            volume.send(SnapshotRequest::RemoveBranches { names: names.clone() })?;
-            warn("the daemon runs version 0.1.0, which does not say whether unmerged work was dropped");
-            (true, Vec::new())
-        }
-        Err(error) => return Err(explain_unknown(error, "--if-merged")),
-    };
+    let calls::Discarded { removed, unmerged } = Progress::during("removing", || volume.call(call))?;
     let names = if removed { names } else { Vec::new() };
     let lines: Vec<_> = names.iter().map(|name| format!("removed branch {name}")).collect();
     let _ = args.common.format.print(&lines, &json!({ "removed": names, "unmerged": unmerged }))?;

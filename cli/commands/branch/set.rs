@@ -12,7 +12,7 @@ use serde_json::{Map, json};
 
 use crate::exit::CommandResult;
 use crate::services::time;
-use crate::snapshots::{CommonArgs, explain_unknown};
+use crate::snapshots::CommonArgs;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -49,8 +49,7 @@ pub fn run(args: &SetArgs) -> CommandResult {
     let mut lines = Vec::new();
     let mut changed = Map::from_iter([("name".to_owned(), json!(args.name))]);
     if let Some(ttl_sec) = args.ttl {
-        let branch = volume.call(calls::expire_branch(args.name.clone(), ttl_sec));
-        let expires = branch.map_err(|error| explain_unknown(error, "--ttl"))?.expires;
+        let expires = volume.call(calls::expire_branch(args.name.clone(), ttl_sec))?.expires;
         lines.push(match expires {
             Some(expires) => format!("{name} expires at {}", time(expires)),
             None => format!("{name} does not expire"),
@@ -60,7 +59,7 @@ pub fn run(args: &SetArgs) -> CommandResult {
     if let Some(quota) = args.quota {
         if let Err(error) = volume.send(RunRequest::LimitBranch { name: args.name.clone(), quota_bytes: quota.bytes }) {
             let done = if args.ttl.is_some() { "; only --ttl has taken effect" } else { "" };
-            return Err(explain_unknown(error, "--quota").reword(|error| format!("{error}{done}")));
+            return Err(error.reword(|error| format!("{error}{done}")));
         }
         lines.push(match quota.finite() {
             Some(bytes) => format!("{name} may grow by {}", size(bytes)),

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use nexus_client::find::{Volume, is_unknown_request};
+use nexus_client::find::Volume;
 use nexus_client::values::agent_name;
 use nexus_control::{
     DiffDetail, DirectoryStatus, NameRef, OmittedPath, RawPath, Request, RunPart, RunRequest, RunSelector,
@@ -22,16 +22,15 @@ use pager::Pager;
 use patch::{Color, PatchPrinter};
 use serde_json::json;
 
-use super::runs::{RunName, Selected, explain_old_daemon, select};
+use super::runs::{RunName, Selected, select};
 use super::undo::accept::{held_by, notes_of_held};
-use super::undo::timeline::explain_no_steps;
 use crate::exit::CommandResult;
 use crate::output::{count, warn};
 use crate::progress::Progress;
 use crate::snapshots::zones::InnerZones;
 use crate::snapshots::{
-    CommonArgs, FilterArgs, ask_for_report, branch_directory, explain_unknown, first_paths, hints, name,
-    snapshot_directory, warn_of_left_out,
+    CommonArgs, FilterArgs, ask_for_report, branch_directory, first_paths, hints, name, snapshot_directory,
+    warn_of_left_out,
 };
 
 const EXAMPLES: &str = "\
@@ -155,10 +154,10 @@ pub fn run(args: &DiffArgs) -> CommandResult {
                 RunRequest::DiffNamedSides { from, to, selection }
             }
         };
-        return tool::run(tool, &volume, request).map_err(explain_no_steps);
+        return tool::run(tool, &volume, request);
     }
     let mut printer = PatchPrinter::new(args.color, if args.no_pager { None } else { Pager::for_terminal() });
-    let mut ask = |detail| {
+    let mut report = {
         let selection = selection.clone();
         let request: Request = match &subject {
             Subject::Named { from, to } => {
@@ -180,17 +179,7 @@ pub fn run(args: &DiffArgs) -> CommandResult {
             progress.clear();
             printer.print(part)
         };
-        progress.follow(|| ask_for_report(&volume, request, print))
-    };
-    let mut report = match ask(detail) {
-        Err(error) if args.step.is_some() => return Err(explain_no_steps(error)),
-        Err(error) if args.held => return Err(explain_unknown(error, "--held")),
-        Err(error) if matches!(subject, Subject::Runs(_)) => return Err(explain_old_daemon(error)),
-        Err(error) if is_unknown_request(&error) => {
-            warn("the daemon runs version 0.1.0, whose patches only name binary files in comments");
-            ask(DiffDetail::Patch)?
-        }
-        report => report?,
+        progress.follow(|| ask_for_report(&volume, request, print))?
     };
     printer.finish()?;
     if let Subject::Named { from, to: None } = &subject {

@@ -102,11 +102,6 @@ fn not_mounted(target: Option<&Path>) -> Vec<Finding> {
 /// The health conditions, and the state of everything that has none.
 fn running(status: &Status) -> Vec<Finding> {
     let mut problems: Vec<_> = status.health.conditions.iter().map(explain).collect();
-    // Daemons of 0.1.0 (de83ad5) report problems, but no conditions.
-    if problems.is_empty() {
-        let bare = status.health.problems.iter().map(|problem| Condition::new(ConditionKind::Other, problem));
-        problems.extend(bare.map(|condition| explain(&condition)));
-    }
     problems.extend(status.remote_stores().filter(|store| store.volatile).map(|store| {
         let message = format!("store {} is in memory, so its content is lost when the daemon exits", store.name);
         Finding::new(Level::Warning, "stores", message, "keep files that matter in another store")

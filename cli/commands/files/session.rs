@@ -17,13 +17,13 @@ use nexus_archive::{Site, Totals};
 use nexus_client::find::{self, STEP_TIMEOUT};
 use nexus_client::values::typed_path;
 use nexus_client::{connect, rooted};
-use nexus_control::{Client, MountedTree, RawPath, Reply, Request, Spec, Token, calls};
+use nexus_control::{Client, MountedTree, Reply, Request, Spec, Token, calls};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_kernel::fs::FsOptions;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 use nexus_mount::daemon::logger;
-use nexus_mount::mounting::{MountOptions, table};
+use nexus_mount::mounting::table;
 use nexus_mount::remote::RemoteMount;
 use parking_lot::Mutex;
 use rustix::fs::Mode;
@@ -238,20 +238,11 @@ fn path_from_root(volume: &find::Volume, path: &Path) -> CodedResult<(PathBuf, O
     };
     let entry = volume.mount.as_ref().ok_or_else(unknown)?;
     let MountedTree { subdir, principal } = match volume.call(calls::find_mount(entry.device)) {
-        Err(error) if error.code() == ErrorCode::UnknownRequest => from_status(volume, entry)?.ok_or_else(unknown)?,
         Err(error) if error.code() == ErrorCode::NotFound => return Err(unknown()),
         found => found?,
     };
     let (bound, rest) = table::bound_directory(entry).zip(path.strip_prefix(&entry.target).ok()).ok_or_else(unknown)?;
     Ok((Path::new("/").iter().chain(&subdir.0).chain(&bound).chain(rest).collect(), principal))
-}
-
-/// Asks a daemon of release 0.1.0, which tells only operators.
-fn from_status(volume: &find::Volume, entry: &table::Entry) -> CodedResult<Option<MountedTree>> {
-    let mounts = volume.status(STEP_TIMEOUT)?.mounts;
-    let mount = mounts.iter().find(|mount| find::is_same_file_system(&mount.target, entry));
-    let options = mount.and_then(|mount| MountOptions::parse(&mount.options).ok());
-    Ok(options.map(|options| MountedTree { subdir: RawPath(options.relative_subdir()), principal: options.principal }))
 }
 
 /// Opens a volume that no daemon has open.

@@ -16,7 +16,6 @@ use crate::exit::CommandResult;
 use crate::output::{Format, duration, field, shell_word, table, warn};
 use crate::review;
 use crate::services::{MountFlag, change, or_dash, time};
-use crate::snapshots::explain_unknown;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -106,7 +105,7 @@ enum TokenCommand {
 struct ListedToken<'a> {
     #[serde(flatten)]
     token: &'a TokenInfo,
-    /// `None` if the daemon is of a release that cannot tell.
+    /// `None` if the token was revoked while it was being listed.
     state: Option<ItemState>,
 }
 
@@ -123,8 +122,7 @@ pub fn run(args: &TokenArgs) -> CommandResult {
                     let found = find_branch(&volume, &branch)?;
                     add_missing_agent(&volume, &principal, &found)?;
                     // The server refuses it while the branch is expired, whose time can still be raised.
-                    let created = volume.call(calls::create_branch_token(principal, ttl, label, branch));
-                    created.map_err(|error| explain_unknown(error, "--branch"))?
+                    volume.call(calls::create_branch_token(principal, ttl, label, branch))?
                 }
             };
             let secret = if no_pin { nexus_remote::tls::strip_pin(&secret).to_owned() } else { secret };

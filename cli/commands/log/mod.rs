@@ -148,7 +148,7 @@ pub fn run(args: &LogArgs) -> CommandResult {
     if args.settings || args.retention.or(args.spool).or(args.fold_reads).is_some() {
         return configure(&volume, args);
     }
-    let mut reader = Reader { volume, filter, after: args.after, generation: None, knows_members: true };
+    let mut reader = Reader { volume, filter, after: args.after, generation: None };
     if let Some(run) = run {
         reader.filter.principal = Some(format!("agent:{}", run.agent));
         reader.after = args.after.or(run.points.first().map(|start| start.after_event));
@@ -181,10 +181,7 @@ fn verify(volume: &Volume, format: Format) -> CommandResult {
 }
 
 fn configure(volume: &Volume, args: &LogArgs) -> CommandResult {
-    let fold_reads_sec = match volume.call(calls::fold_reads(args.fold_reads)) {
-        Err(error) if error.code() == nexus_errors::ErrorCode::UnknownRequest && args.fold_reads.is_none() => 0,
-        result => result?,
-    };
+    let fold_reads_sec = volume.call(calls::fold_reads(args.fold_reads))?;
     let log = volume.call(calls::configure_log(args.retention, args.spool))?;
     let mut lines =
         vec![field("Retention", duration(log.retention_sec)), field("Spool", count(log.spool_events, "event"))];

@@ -27,8 +27,6 @@ pub struct Reader {
     pub after: Option<u64>,
     /// The only generation of the filter's agent that is wanted, if any.
     pub generation: Option<u64>,
-    /// Cleared once the daemon turns out not to know which member has made a change.
-    pub knows_members: bool,
 }
 
 impl Reader {
@@ -77,15 +75,12 @@ impl Reader {
     }
 
     /// The members that have made the changes in the page that follows `after`, by event.
-    fn members(&mut self, page: &EventPage, after: Option<u64>) -> CodedResult<BTreeMap<u64, String>> {
-        if page.events.is_empty() || !self.knows_members {
+    fn members(&self, page: &EventPage, after: Option<u64>) -> CodedResult<BTreeMap<u64, String>> {
+        if page.events.is_empty() {
             return Ok(BTreeMap::new());
         }
         let events = page.events.iter().map(|event| event.seq).collect();
-        let found =
-            ask_about_members(&self.volume, &MemberQuery::Events { events, filter: self.filter.clone(), after })?;
-        self.knows_members = found.is_some();
-        Ok(found.unwrap_or_default())
+        ask_about_members(&self.volume, &MemberQuery::Events { events, filter: self.filter.clone(), after })
     }
 
     fn next(&mut self, wait_ms: u64) -> CodedResult<EventPage> {

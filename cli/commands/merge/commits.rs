@@ -8,14 +8,13 @@ use serde_json::json;
 use crate::exit::CommandResult;
 use crate::output::{Format, count, shell_word, warn};
 use crate::progress::Progress;
-use crate::snapshots::explain_unknown;
 
 /// How many digits of a commit's id are shown.
 const SHORT_ID_DIGITS: usize = 12;
 
 pub fn run(volume: &Volume, branch: &str, dry_run: bool, format: Format) -> CommandResult {
-    let reply = Progress::during("copying commits", || volume.call(calls::merge_commits(branch.to_owned(), dry_run)));
-    let calls::Commits { refs, copied } = reply.map_err(|error| explain_unknown(error, "--commits"))?;
+    let calls::Commits { refs, copied } =
+        Progress::during("copying commits", || volume.call(calls::merge_commits(branch.to_owned(), dry_run)))?;
     let name = printable(branch);
     let mut lines = vec![match (copied, dry_run) {
         _ if refs.is_empty() => format!("{name} has no new commits"),

@@ -14,10 +14,7 @@ use super::undo::accept::notes_of_held;
 use crate::exit::CommandResult;
 use crate::output::{check_status, count, shell_word, warn};
 use crate::progress::Progress;
-use crate::snapshots::{
-    CommonArgs, FilterArgs, ask_for_report, branch_directory, explain_unknown, hints, warn_of_left_out,
-    write_back_mappings,
-};
+use crate::snapshots::{CommonArgs, FilterArgs, ask_for_report, branch_directory, hints, warn_of_left_out};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -79,8 +76,7 @@ pub fn run(args: &MergeArgs) -> CommandResult {
         volume.check_writable()?;
     }
     if args.accept_incomplete {
-        let branch = volume.call(calls::accept_incomplete(args.name.clone()));
-        let why = branch.map_err(|error| explain_unknown(error, "--accept-incomplete"))?.incomplete;
+        let why = volume.call(calls::accept_incomplete(args.name.clone()))?.incomplete;
         why.into_iter().for_each(|why| warn(&format!("taking {} as it is, although {why}", args.name)));
     }
     if args.commits {
@@ -89,7 +85,6 @@ pub fn run(args: &MergeArgs) -> CommandResult {
         }
         return commits::run(&volume, &args.name, args.dry_run, args.common.format);
     }
-    write_back_mappings(&volume);
     let MergeArgs { dry_run, again, .. } = *args;
     let name = args.name.clone();
     let selection = args.filter.select(&args.paths, &volume, || branch_directory(&volume, &name));
@@ -98,8 +93,7 @@ pub fn run(args: &MergeArgs) -> CommandResult {
         true => SnapshotRequest::MergeWithMarkers { name, selection, prefer, dry_run, again },
         false => SnapshotRequest::Merge { name, selection, prefer, dry_run, again },
     };
-    let report = Progress::during("merging", || ask_for_report(&volume, request, |_| Ok(())));
-    let mut report = report.map_err(|error| explain_unknown(error, "--markers"))?;
+    let mut report = Progress::during("merging", || ask_for_report(&volume, request, |_| Ok(())))?;
     report.notes.extend(notes_of_held(&volume, &args.name));
     let ChangeReport { changes, conflicts, resolved, left_out, marked, conflict_lines, undo, notes, .. } = &report;
     if args.common.format.json {

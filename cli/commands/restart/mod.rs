@@ -57,10 +57,6 @@ pub fn run(args: &RestartArgs) -> CommandResult {
     if volume.is_on_server() {
         return Err(error!(Unsupported, "cannot restart a server from another machine"));
     }
-    if volume.remote().map(|remote| remote.info()).transpose()?.is_some_and(|info| !info.can_restart) {
-        return Err(error!(UnknownRequest, "the mount's daemon is older than 0.2.0, and cannot restart")
-            .hint("unmount, and mount again"));
-    }
 
     let binary = args.binary.as_ref().map(std::path::absolute).transpose()?.map(RawPath);
     let request = Request::Restart { binary, timeout_sec: args.timeout, force: args.force };
@@ -68,10 +64,6 @@ pub fn run(args: &RestartArgs) -> CommandResult {
     match volume.client().and_then(|client| client.ask_with_fd(&request, theirs.as_fd(), find::STEP_TIMEOUT)) {
         // The daemon may be gone before its reply is out.
         Ok(_) | Err(ControlError::Io { .. }) => drop(theirs),
-        Err(ControlError::Refused(problem)) if find::is_unknown_request(&problem) => {
-            return Err(error!(UnknownRequest, "the daemon is older than 0.1.0 (cdc5c94e), and cannot restart")
-                .hint("unmount, and mount again"));
-        }
         Err(error) => return Err(volume.explain(error)),
     }
     let outcome: Outcome = serde_json::from_reader(outcome).map_err(|_| {

@@ -7,7 +7,6 @@ use std::str::FromStr;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use nexus_client::connect::server_flags;
-use nexus_client::find;
 use nexus_client::values::typed_path;
 use nexus_control::{PortGrant, RawPath, RunRequest, RunState};
 use nexus_errors::{CodedError, CodedResult, Context, error};
@@ -17,7 +16,7 @@ use nexus_run::rules::{HostRule, Variable};
 use nexus_run::saved::{GrantFile, Grants};
 use serde_json::json;
 
-use super::{RunName, explain_old_daemon, status};
+use super::{RunName, status};
 use crate::exit::CommandResult;
 use crate::output::{Format, field, print_line, print_lines, warn};
 
@@ -245,33 +244,19 @@ fn grant(run: &Located, grants: &Grants) -> CommandResult {
     if !grants.allow_host.is_empty() {
         let hosts: Vec<_> = grants.allow_host.iter().map(|host| host.0.clone()).collect();
         let done = format!("run {number} may reach {}", hosts.join(", "));
-        run.volume.send(RunRequest::Allow { number, hosts }).map_err(explain_old_daemon)?;
+        run.volume.send(RunRequest::Allow { number, hosts })?;
         let _ = print_line(&done)?;
     }
     for port in &grants.allow_local {
-        grant_port(run, PortGrant::Local(*port))?;
+        run.volume.send(RunRequest::AllowPort { number, port: PortGrant::Local(*port) })?;
         let _ = print_line(&format!("run {number} may reach localhost:{port}"))?;
     }
     for port in &grants.publish {
-        grant_port(run, PortGrant::Publish(*port))?;
+        run.volume.send(RunRequest::AllowPort { number, port: PortGrant::Publish(*port) })?;
         let _ = print_line(&format!("localhost:{port} leads to run {number}"))?;
     }
     if !grants.lift.is_empty() {
-        lift_in_run(run, &grants.lift)?;
+        run.volume.send(RunRequest::Lift { number, rules: grants.lift.clone() })?;
     }
     print_lines(&grants.lift.iter().map(|rule| format!("lifted {rule} in run {number}")).collect::<Vec<_>>())
-}
-
-fn grant_port(run: &Located, port: PortGrant) -> CodedResult<()> {
-    match run.volume.send(RunRequest::AllowPort { number: run.number, port }) {
-        Err(error) if find::is_unknown_request(&error) => {
-            Err(error!(UnknownRequest, "the daemon is too old to grant a port").hint("give the flag to a new run"))
-        }
-        result => result.map(drop),
-    }
-}
-
-fn lift_in_run(run: &Located, rules: &[String]) -> CodedResult<()> {
-    let lifted = run.volume.send(RunRequest::Lift { number: run.number, rules: rules.to_vec() });
-    lifted.map(drop).map_err(|error| crate::snapshots::explain_unknown(error, "--lift"))
 }

@@ -5,7 +5,7 @@ use nexus_control::calls;
 use nexus_errors::{CodedResult, error};
 use nexus_run::{AddedCheckpoint, Located};
 
-use super::{RunName, explain_old_daemon, inside};
+use super::{RunName, inside};
 use crate::exit::CommandResult;
 use crate::output::Format;
 
@@ -46,6 +46,6 @@ fn add(run: &Located, label: Option<&str>) -> CodedResult<AddedCheckpoint> {
     if let Some(label) = label {
         return nexus_run::add_labelled_checkpoint(&run.volume, run.number, label, false);
     }
-    let checkpoint = run.volume.call(calls::add_checkpoint(run.number)).map_err(explain_old_daemon)?;
+    let checkpoint = run.volume.call(calls::add_checkpoint(run.number))?;
     Ok(AddedCheckpoint { run: run.number, checkpoint })
 }

@@ -23,7 +23,6 @@ use serde_json::json;
 use crate::exit::CommandResult;
 use crate::output::{Format, count, size, table, warn};
 use crate::services::{or_dash, time};
-use crate::snapshots::explain_unknown;
 
 pub use self::allow::{AllowArgs, allow};
 pub use self::checkpoint::{CheckpointArgs, checkpoint};
@@ -58,7 +57,7 @@ impl RunName {
 
 /// Asks a run's daemon about it.
 pub fn status(run: &Located) -> CodedResult<RunStatus> {
-    let found = run.volume.call(calls::find_runs(RunSelector::Number(run.number))).map_err(explain_old_daemon)?;
+    let found = run.volume.call(calls::find_runs(RunSelector::Number(run.number)))?;
     found.into_iter().next().ok_or_else(|| error!(NotFound, "there is no run {}", run.number))
 }
 
@@ -86,11 +85,6 @@ pub fn select(run: Option<&RunName>, paths: &[RawPath]) -> CodedResult<Selected>
     };
     let volume = lookup::of_runs_in(&dir).map_err(no_run)?;
     Ok(Selected { volume, runs: RunSelector::LastIn(RawPath(dir)) })
-}
-
-/// Explains the refusal of a daemon that does not number its runs.
-pub fn explain_old_daemon(error: CodedError) -> CodedError {
-    if find::is_unknown_request(&error) { find::needs_newer_daemon("naming a run") } else { error }
 }
 
 /// The space of saved versions, in words.
@@ -147,7 +141,7 @@ pub fn list(args: &RunsArgs) -> CommandResult {
             RunName::Number(number) if args.tracked => Located { volume: private::volume()?, number: *number },
             run => run.locate([])?,
         };
-        let space = volume.call(calls::drop_versions(number)).map_err(|error| explain_unknown(error, "--drop"))?;
+        let space = volume.call(calls::drop_versions(number))?;
         for undo in
             volume.call(calls::list_runs())?.iter().filter(|run| run.undoes == Some(number) && run.saved_bytes > 0)
         {
@@ -172,7 +166,7 @@ pub fn list(args: &RunsArgs) -> CommandResult {
     };
     let volume =
         if args.tracked || is_bare() { private::volume()? } else { lookup::of_runs(connect::mount_flag(), [])? };
-    let runs = volume.call(calls::list_runs()).map_err(explain_old_daemon)?;
+    let runs = volume.call(calls::list_runs())?;
     let header = ["RUN", "STARTED", "STATE", "AGENT", "DIRECTORY", "CHANGES", "COMMAND"];
     args.format.print(&table(header, runs.iter().map(row)), &runs)
 }

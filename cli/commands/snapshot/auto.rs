@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::snapshots::Retention;
-use nexus_client::find;
 use nexus_client::values::seconds;
 use nexus_control::{ScheduleStatus, ScheduleTimes, SnapshotRequest, calls};
 use nexus_run::rules::limit::SizeLimit;
@@ -68,19 +67,11 @@ pub fn run(args: &AutoArgs) -> CommandResult {
         if let Some(schedule) = schedule
             && args.add
         {
-            match volume.send(SnapshotRequest::AddSchedule { dir, schedule }) {
-                Err(error) if find::is_unknown_request(&error) => return Err(find::needs_newer_daemon("--add")),
-                sent => sent?,
-            }
+            volume.send(SnapshotRequest::AddSchedule { dir, schedule })?;
         } else if let Some(schedule) = schedule
             && retention != Retention::default()
         {
-            match volume.send(SnapshotRequest::SetScheduleWithRetention { dir, schedule, retention }) {
-                Err(error) if find::is_unknown_request(&error) => {
-                    return Err(find::needs_newer_daemon("--max-size or --keep-at-least"));
-                }
-                sent => sent?,
-            }
+            volume.send(SnapshotRequest::SetScheduleWithRetention { dir, schedule, retention })?;
         } else {
             volume.send(SnapshotRequest::SetSchedule { dir, schedule })?;
         }

@@ -14,10 +14,7 @@ use crate::output::{count, shell_word};
 use crate::progress::Progress;
 use crate::review::Before;
 use crate::snapshots::zones::InnerZones;
-use crate::snapshots::{
-    CommonArgs, ask_with_report, describe, explain_unknown, hints, name, path_argument, snapshot_directory,
-    write_back_mappings,
-};
+use crate::snapshots::{CommonArgs, ask_with_report, describe, hints, name, path_argument, snapshot_directory};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -57,7 +54,6 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
         return preview(args, &volume, &snapshot, path);
     }
     volume.check_writable()?;
-    write_back_mappings(&volume);
     let call = calls::restore_snapshot(snapshot.clone(), path);
     let before = Before::note(&volume);
     let Restored { undo, changed } = Progress::during("restoring", || volume.call(call))?;
@@ -80,8 +76,7 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
 
 fn preview(args: &RestoreArgs, volume: &Volume, snapshot: &NameRef, path: Option<PathArgument>) -> CommandResult {
     let request = SnapshotRequest::PreviewRestore { snapshot: snapshot.clone(), path };
-    let result = Progress::during("comparing", || ask_with_report(volume, request, |_| Ok(())));
-    let (report, reply) = result.map_err(|error| explain_unknown(error, "--dry-run"))?;
+    let (report, reply) = Progress::during("comparing", || ask_with_report(volume, request, |_| Ok(())))?;
     let changes = report.changes;
     let changed = Restored::read(reply)?.changed;
     let name = &snapshot.name;

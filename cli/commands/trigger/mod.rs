@@ -144,7 +144,7 @@ fn add(args: &AddArgs, mount: &MountFlag) -> CommandResult {
         conflict_retries: args.retry_conflicts.unwrap_or(0),
         concurrency: args.concurrency,
     };
-    // A daemon of release 0.1.0 knows only the request without options.
+    // The audit log shows options only for the request that has them.
     let added = match options == TriggerOptions::default() {
         true => volume.call(calls::add_trigger(args.name.clone(), when, spec))?,
         false => volume.call(calls::add_trigger_with(args.name.clone(), when, spec, options))?,

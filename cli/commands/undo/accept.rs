@@ -13,7 +13,6 @@ use serde_json::json;
 use crate::commands::runs::{RunName, Selected, select};
 use crate::exit::CommandResult;
 use crate::output::{Format, check_status, count, warn};
-use crate::snapshots::explain_unknown;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -68,9 +67,7 @@ pub fn run(args: &AcceptArgs) -> CommandResult {
         AcceptArgs { force: true, .. } => Decision::Force,
         _ => Decision::Accept,
     };
-    let outcomes = volume
-        .call(calls::accept(held_by(runs)?, paths.clone(), decision, args.dry_run))
-        .map_err(|error| explain_unknown(error, "accept"))?;
+    let outcomes = volume.call(calls::accept(held_by(runs)?, paths.clone(), decision, args.dry_run))?;
     let (done, left): (Vec<_>, Vec<_>) = outcomes.iter().partition(|outcome| outcome.obstacle.is_none());
     let verb = match (args.discard, args.dry_run) {
         (true, true) => "would discard",

@@ -19,13 +19,11 @@ use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{RawPath, UndoInfo, UndoLine};
 
-use self::timeline::explain_no_steps;
-use super::runs::{RunName, Selected, explain_old_daemon, select};
+use super::runs::{RunName, Selected, select};
 use crate::exit::CommandResult;
 use crate::output::{Format, check_status, count, print_line, shell_word};
 use crate::progress::Progress;
 use crate::services::MountFlag;
-use crate::snapshots::{explain_unknown, write_back_mappings};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -103,7 +101,6 @@ pub fn run(args: &UndoArgs) -> CommandResult {
     if !args.dry_run {
         volume.check_writable()?;
     }
-    write_back_mappings(&volume);
     let call = if paths.is_empty() {
         calls::undo(agent.clone(), args.last, args.dry_run)
     } else {
@@ -118,7 +115,6 @@ fn undo_run(args: &UndoArgs, paths: &[RawPath]) -> CommandResult {
     if !args.dry_run {
         volume.check_writable()?;
     }
-    write_back_mappings(&volume);
     let argument = |(typed, path): (&PathBuf, &RawPath)| PathArgument {
         typed: RawPath(typed.clone()),
         absolute: Some(path.clone()),
@@ -128,12 +124,11 @@ fn undo_run(args: &UndoArgs, paths: &[RawPath]) -> CommandResult {
     if args.step.is_some() || args.patch {
         let part = args.step.map_or(RunPart::Since(since), RunPart::Step);
         let scope = RevertScope { part, paths, chosen: Vec::new(), picks: Vec::new(), force: args.force };
-        return revert(args, &volume, runs, scope).map_err(explain_no_steps);
+        return revert(args, &volume, runs, scope);
     }
     let call = if args.force { calls::force_undo } else { calls::undo_runs };
-    let result = perform(args, runs, &|runs, dry_run| volume.call(call(runs, since, paths.clone(), dry_run)));
-    let explain = |error| if args.force { explain_unknown(error, "--force") } else { explain_old_daemon(error) };
-    print(args, &result.map_err(explain)?)
+    let result = perform(args, runs, &|runs, dry_run| volume.call(call(runs, since, paths.clone(), dry_run)))?;
+    print(args, &result)
 }
 
 fn perform(
@@ -231,7 +226,7 @@ fn select_runs(args: &UndoArgs, paths: &[RawPath]) -> CodedResult<Selected> {
         return Ok(selected);
     };
     let volume = args.mount.volume_of_runs(paths)?;
-    let mut runs = volume.call(calls::find_runs(RunSelector::Agent(agent.clone()))).map_err(explain_old_daemon)?;
+    let mut runs = volume.call(calls::find_runs(RunSelector::Agent(agent.clone())))?;
     if args.here {
         let here = absolute(Path::new("."))?.0;
         runs.retain(|run| run.directory.0.is_absolute() && here.starts_with(&run.directory.0));
@@ -334,10 +329,6 @@ fn report_of(runs: &str, undone: &UndoInfo, dry_run: bool, rest: Rest) -> Vec<St
             unreachable.extend(found.into_iter().map(|line| format!("  {}", describe(line))));
         }
         unreachable_count += paths;
-    }
-    if undone.summary.is_empty() {
-        // A daemon of release 0.1.0 sends no summary.
-        lines.extend(list(&undone.restored, undone.restored_count));
     }
     let staying = if rest == Rest::Others { ": the changes of others stay" } else { ": later changes stay" };
     for line in changed {

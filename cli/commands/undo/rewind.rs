@@ -13,7 +13,6 @@ use crate::commands::runs::{RunName, Selected, select};
 use crate::exit::CommandResult;
 use crate::output::{Format, check_status};
 use crate::progress::Progress;
-use crate::snapshots::{explain_unknown, write_back_mappings};
 
 const REWIND_EXAMPLES: &str = "\
 Examples:
@@ -78,8 +77,7 @@ pub fn rewind(args: &RewindArgs) -> CommandResult {
     if args.later_runs {
         return rewind_with_later_runs(args, &volume, runs);
     }
-    let result =
-        args.flags.perform("rewind", args.run.as_ref(), &|runs, dry_run| calls::rewind(runs, step, dry_run))?;
+    let result = args.flags.perform(args.run.as_ref(), &|runs, dry_run| calls::rewind(runs, step, dry_run))?;
     let run = numbers(&result.undone.runs);
     let mut later = Vec::new();
     if let ([number], true) = (&result.undone.runs[..], result.is_refused) {
@@ -114,9 +112,8 @@ fn rewind_with_later_runs(args: &RewindArgs, volume: &Volume, runs: RunSelector)
     if !flags.dry_run {
         volume.check_writable()?;
     }
-    write_back_mappings(volume);
     // The plan shows that the step exists, before any later run is touched.
-    let planned = volume.call(calls::rewind(runs, step, true)).map_err(|error| explain_unknown(error, "rewind"))?;
+    let planned = volume.call(calls::rewind(runs, step, true))?;
     let number = planned.runs.first().copied().unwrap_or_default();
     let later = later_runs::find(volume, number)?;
     let Rewinds { later, mut last } =
@@ -147,7 +144,7 @@ fn rewind_with_later_runs(args: &RewindArgs, volume: &Volume, runs: RunSelector)
 
 /// Runs `redo`.
 pub fn redo(args: &RedoArgs) -> CommandResult {
-    let result = args.flags.perform("redo", args.run.as_ref(), &calls::redo)?;
+    let result = args.flags.perform(args.run.as_ref(), &calls::redo)?;
     let run = numbers(&result.undone.runs);
     let mut lines = args.flags.report(&format!("before the last undo of run {run}"), &result, Rest::Later);
     if result.undone.info.kept_count > 0 {
@@ -159,7 +156,6 @@ pub fn redo(args: &RedoArgs) -> CommandResult {
 impl Flags {
     fn perform(
         &self,
-        command: &str,
         run: Option<&RunName>,
         call: &dyn Fn(RunSelector, bool) -> Call<Undone>,
     ) -> CodedResult<AtomicUndo> {
@@ -167,10 +163,8 @@ impl Flags {
         if !self.dry_run {
             volume.check_writable()?;
         }
-        write_back_mappings(&volume);
         let send = |runs, dry_run| volume.call(call(runs, dry_run));
         Progress::during("restoring", || AtomicUndo::perform(runs, self.dry_run, &send))
-            .map_err(|error| explain_unknown(error, command))
     }
 
     /// Advises no restore of a snapshot, which would drop later changes.

@@ -13,7 +13,7 @@ use crate::commands::runs::{RunName, Selected, select};
 use crate::exit::CommandResult;
 use crate::output::{Format, size, table};
 use crate::services::time;
-use crate::snapshots::{ask_for_report, explain_unknown};
+use crate::snapshots::ask_for_report;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -49,8 +49,7 @@ pub fn run(args: &ShowArgs) -> CommandResult {
     let absolute = super::locate(&args.path)?;
     let Selected { volume, runs } = select(args.run.as_ref(), std::slice::from_ref(&absolute))?;
     let path = PathArgument { typed: RawPath(args.path.clone()), absolute: Some(absolute) };
-    let versions =
-        volume.call(calls::list_versions(runs, path.clone())).map_err(|error| explain_unknown(error, "show"))?;
+    let versions = volume.call(calls::list_versions(runs, path.clone()))?;
     if args.list || args.format.json {
         return args
             .format

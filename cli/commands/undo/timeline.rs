@@ -1,9 +1,7 @@
 //! `nexus-fuse timeline`: lists the steps of a run, or the files of one step.
 
 use clap::Args;
-use nexus_client::find::is_unknown_request;
 use nexus_control::{StepFile, StepStatus, calls};
-use nexus_errors::{CodedError, error};
 use nexus_kernel::util::text::printable;
 
 use crate::commands::runs::{RunName, Selected, select};
@@ -45,22 +43,12 @@ pub struct TimelineArgs {
 /// Runs the command.
 pub fn run(args: &TimelineArgs) -> CommandResult {
     let Selected { volume, runs } = select(args.run.as_ref(), &[])?;
-    let timeline =
-        Progress::during("comparing", || volume.call(calls::timeline(runs, args.step))).map_err(explain_no_steps)?;
+    let timeline = Progress::during("comparing", || volume.call(calls::timeline(runs, args.step)))?;
     let rows = timeline.steps.iter().map(|step| step_row(step, args.step.is_none()));
     let mut lines = table(["STEP", "STARTED", "LABEL", "CHANGES", "PROGRAMS"], rows);
     lines.extend(section(table(["CHANGE", "PATH", "LINES", "PROGRAMS"], timeline.files.iter().map(file_row))));
     timeline.notes.iter().for_each(|note| warn(note));
     args.format.print(&lines, &timeline)
-}
-
-/// Explains the refusal of a daemon that knows no steps.
-pub fn explain_no_steps(problem: CodedError) -> CodedError {
-    if !is_unknown_request(&problem) {
-        return problem;
-    }
-    error!(UnknownRequest, "this needs a daemon that is newer than version 0.2.0")
-        .hint("upgrade it. Nothing was changed")
 }
 
 fn step_row(step: &StepStatus, is_brief: bool) -> [String; 5] {

@@ -68,7 +68,7 @@ pub fn run(args: &DestroyArgs) -> CommandResult {
         let store = stores_of(&target.volume)?.remove(&target.zone.id);
         let result = target.call(|name| calls::destroy_zone(name, here, user))?;
         let mut message = format!("zone {zone}: {result}");
-        // A daemon of release 0.2.0 keeps none, and refuses the request.
+        // The zone is destroyed, so a failure must not hide that.
         let kept = target.volume.call(calls::kept_backups()).unwrap_or_default();
         let expires = kept.iter().rfind(|kept| kept.id == target.zone.id).map(|kept| kept.expires);
         if let Some(expires) = expires {

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus_client::{connect, find, lookup};
-use nexus_control::calls::Zones;
+use nexus_control::calls::{self, Zones};
 use nexus_control::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone};
 use nexus_errors::ErrorCode;
 use nexus_kernel::Timestamp;
 use nexus_mount::daemon::logger::rfc3339;
 
-use super::common::{probe, volume_of};
+use super::common::volume_of;
 use crate::exit::CommandResult;
 use crate::output::{Format, table};
 
@@ -45,7 +45,7 @@ pub fn run(args: &LsArgs) -> CommandResult {
         (None, mount) => vec![volume_of(mount.as_deref())?],
     };
     let mut all = Zones::default();
-    let mut answers: Vec<_> = volumes.iter().map(probe).collect();
+    let mut answers: Vec<_> = volumes.iter().map(|volume| volume.call(calls::probe_zones())).collect();
     // A user may own zones in only some of the mounts.
     if answers.iter().any(Result::is_ok) {
         answers.retain(|answer| !answer.as_ref().is_err_and(|error| error.code() == ErrorCode::PermissionDenied));

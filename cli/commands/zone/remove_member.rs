@@ -39,7 +39,7 @@ pub struct RemoveMemberArgs {
 pub fn run(args: &RemoveMemberArgs) -> CommandResult {
     let (target, member) = args.selector.find()?;
     // Once it is removed, the zone no longer knows which node it was.
-    let node = Node::identify(&target, &member, args.nested)?;
+    let node = Node::identify(&target, &member)?;
     // The outer zone goes first, since its members can join the open zones inside it.
     let removed = Progress::during("removing the member", || remove(&target, &member));
     if removed.as_ref().is_err_and(|error| error.code() == ErrorCode::Unavailable) {

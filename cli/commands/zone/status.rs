@@ -2,14 +2,13 @@
 
 use clap::Args;
 use nexus::zones::ZoneStoreStatus;
-use nexus_control::{OfflineWork, SharedZoneStatus, ZoneMember};
+use nexus_control::{OfflineWork, SharedZoneStatus, ZoneMember, calls};
 use nexus_errors::{CodedError, ErrorCode, error};
 use nexus_kernel::Timestamp;
-use nexus_kernel::command::ZONE_CONTENT_VERSION;
 use nexus_mount::daemon::logger::rfc3339;
 use serde::Serialize;
 
-use super::common::{Target, ZoneSelector, probe, volume_of};
+use super::common::{Target, ZoneSelector, volume_of};
 use super::ls::{open_error, state};
 use super::mode::{describe_ids, describe_mode};
 use super::owner::describe_owner;
@@ -40,10 +39,10 @@ pub struct StatusArgs {
 pub fn run(args: &StatusArgs) -> CommandResult {
     let (word, mount) = (args.selector.zone.as_deref(), args.selector.common.mount.as_deref());
     let (listed, volume, wanted, error) = match Target::find(word, mount) {
-        Ok(target) => (probe(&target.volume)?, target.volume, Some(target.key), None),
+        Ok(target) => (target.volume.call(calls::probe_zones())?, target.volume, Some(target.key), None),
         Err(error) => {
             let volume = volume_of(mount).map_err(|_| error.clone())?;
-            let listed = probe(&volume).map_err(|_| error.clone())?;
+            let listed = volume.call(calls::probe_zones()).map_err(|_| error.clone())?;
             (listed, volume, word.map(|word| word.to_string_lossy().into_owned()), Some(error))
         }
     };
@@ -63,9 +62,8 @@ pub fn run(args: &StatusArgs) -> CommandResult {
             .unwrap_or_else(|| error!(NotFound, "the zone no longer exists").hint("see `nexus-fuse zone ls`")));
     }
     let stores = stores_of(&volume)?;
-    // Daemons before 0.4.0 do not know the request, and only administrators may make it.
-    let owner_of =
-        |zone: &SharedZoneStatus| volume.call(nexus_control::calls::zone_owner(zone.id.clone())).ok().flatten();
+    // Only administrators may ask.
+    let owner_of = |zone: &SharedZoneStatus| volume.call(calls::zone_owner(zone.id.clone())).ok().flatten();
     let zones: Vec<_> =
         zones.into_iter().map(|zone| ShownZone { zone, store: stores.get(&zone.id), owner: owner_of(zone) }).collect();
     lines.extend(zones.iter().map(|zone| describe(zone, args.verbose)).collect::<Vec<_>>().join(&String::new()));
@@ -108,11 +106,6 @@ fn describe(&ShownZone { zone, store, owner }: &ShownZone<'_>, verbose: bool) ->
     lines.extend(owner.map(|owner| field("Owner", describe_owner(owner))));
     lines.push(field("Replicas", replicas(zone)));
     lines.extend(store.into_iter().flat_map(show::fields));
-    if zone.commands < ZONE_CONTENT_VERSION && !zone.removed {
-        let text =
-            "not verified everywhere: a member before 0.3.0 can serve and spread damaged bytes. Upgrade all members";
-        lines.push(field("Checksums", text));
-    }
     lines.push(field(
         "Joining",
         if zone.open { "open to members of parent zones, or by invitation" } else { "by invitation" },

@@ -110,8 +110,7 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, advice: Advice<'
 /// Says what a run in a workspace holds, and with `is_wanted`, which secrets it has missed.
 pub(super) fn print_held(report: HoldReport, is_wanted: bool, advice: Advice<'_>) {
     if is_wanted && let Some(project) = advice.remote_project {
-        let mut run = RunStatus::default();
-        run.directory = RawPath(project.to_owned());
+        let run = RunStatus { directory: RawPath(project.to_owned()), ..RunStatus::default() };
         advice.print(&run, &report.withheld.into_iter().map(|path| (path.0, Attempt::Lookup)).collect());
     }
     for notice in &report.notices {
@@ -128,7 +127,7 @@ pub fn changes(run: &RunStatus) -> Option<String> {
     {
         text += &format!(" (+{added} -{deleted})");
     }
-    for part in run.git.unwrap_or_default().describe_with(counts.ignored) {
+    for part in run.git.unwrap_or_default().describe(counts.ignored) {
         text += &format!(", {part}");
     }
     Some(text)

@@ -82,7 +82,7 @@ pub(super) fn admit(caches: &HistoryCaches, request: &Request) -> CodedResult<()
             Request::Sync
                 | Request::Flush { mark: None }
                 | Request::FlushFiles { mark: None, .. }
-                | Request::Zone { ask: ZoneRequest::Share { .. } | ZoneRequest::ShareWith { .. } }
+                | Request::Zone { ask: ZoneRequest::Share(_) }
         );
         return if needs_all_content { Ok(caches.write_back_zones()?) } else { Ok(()) };
     }

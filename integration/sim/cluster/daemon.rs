@@ -14,7 +14,7 @@ use nexus_control::{Incoming, Peer, Reply, Request, Responder, Status, ZoneReque
 use nexus_errors::CodedResult;
 use nexus_kernel::{FileId, Timestamp};
 use nexus_server::exports::Exports;
-use nexus_server::front_end::{self, HistoryMounts, Mounts};
+use nexus_server::front_end::NoMounts;
 use nexus_server::runs::Runs;
 use nexus_server::zones::{ZoneAddress, Zones};
 use nexus_server::{Extras, Served, VolumeServer};
@@ -28,18 +28,6 @@ pub struct Daemon {
     pub fs: Fs,
     server: Arc<VolumeServer>,
 }
-
-/// A front end that mounts nothing.
-struct NoMounts(Arc<Exports>);
-
-impl Mounts for NoMounts {
-    fn exports(&self) -> &Arc<Exports> {
-        &self.0
-    }
-}
-
-impl HistoryMounts for NoMounts {}
-impl front_end::Daemon for NoMounts {}
 
 /// What `zone sync --wait` has said, if it has succeeded.
 #[derive(PartialEq, Eq, Debug)]

@@ -214,11 +214,9 @@ impl Cluster {
         let place = self.store.is_some().then(|| self.store_place(BUCKET));
         let shared = self.members[0].run(move |daemon| {
             let (inode, name) = (top_inode(daemon), ZONE.to_owned());
-            let Some(place) = place else {
-                return daemon.call(calls::share_with(inode, name, INVITATION_SECONDS, None, false, mode, None));
-            };
             let share =
                 NewShare { inode, name, ttl_sec: INVITATION_SECONDS, replicas: None, open: false, mode, ids: None };
+            let Some(place) = place else { return daemon.call(calls::share(share)) };
             daemon.call(calls::share_with_store(
                 share,
                 Box::new(ZoneStoreSetup { place, keep_backups_sec: None, keep_tiers: Vec::new() }),

@@ -100,7 +100,7 @@ fn an_older_client_cannot_run_an_agent_without_its_network_rules() {
     let request =
         json!({ "do": "services", "ask": { "op": "start_run", "agent": "offline", "scope": {}, "keep_sec": 1 } });
     let error = refusal(&sandbox, &token, &request);
-    assert!(error.contains("has network rules or limits, which this client cannot apply"), "{error}");
+    assert!(error.contains("this command is older than 0.5.0"), "{error}");
 }
 
 #[test]

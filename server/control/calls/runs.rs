@@ -31,7 +31,6 @@ calls! {
     RunRequest -> RunReply:
     inherited_limits = Inherit { agent: String, owner: Option<String> } -> Vec<Containment>, RunReply::Inherited(it) => it;
     start_numbered_run = Start { run: Box<NewRun> } -> Started;
-    can_link_repository = CanLinkRepository -> (), RunReply::Done => ();
     end_numbered_run = End { number: u64, counts_changes: bool } -> Box<RunStatus>, RunReply::Run(it) => it;
     list_runs = List -> Vec<RunStatus>, RunReply::Runs(it) => it;
     find_runs = Find { runs: RunSelector } -> Vec<RunStatus>, RunReply::Runs(it) => it;
@@ -56,8 +55,6 @@ calls! {
     revert = Revert { runs: RunSelector, scope: crate::RevertScope, dry_run: bool } -> Undone;
     rewind = Rewind { runs: RunSelector, step: u32, dry_run: bool } -> Undone;
     redo = Redo { runs: RunSelector, dry_run: bool } -> Undone;
-    report_connections = Report { number: u64, connections: Vec<Connection>, applied: usize }
-        -> Vec<String>, RunReply::Allowed(it) => it;
     poll_grants = Poll { number: u64, connections: Vec<Connection>, applied: usize, ports: Vec<crate::PortOutcome> }
         -> crate::Granted, RunReply::Granted(it) => it;
     report_own_command = Own { connections: Vec<Connection> } -> Vec<Containment>, RunReply::Inherited(it) => it;

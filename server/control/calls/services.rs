@@ -14,7 +14,7 @@ use nexus_services::api::triggers::{TriggerInfo, TriggerOptions, TriggerRequest,
 use nexus_services::api::{
     Action, AgentInfo, Blob, Bundle, EventPage, Exit, GrantInfo, GroupInfo, GroupMapping, Launch, Level, LogFilter,
     LogSettings, MemberQuery, OidcProvider, RawPath, Request as ServiceRequest, Response, ReviewQuery, RightsSpec,
-    RunInfo, Scope, ServiceInfo, TokenInfo, UndoInfo, UserInfo, Verdict, Verification,
+    ServiceInfo, TokenInfo, UndoInfo, UserInfo, Verdict, Verification,
 };
 
 use super::call::{Answer, Call, calls, reader, records, unexpected};
@@ -104,9 +104,6 @@ calls! { ServiceRequest -> Response:
         -> Vec<String>, Response::Names(it) => it;
     check_rules = CheckRules { rights: RightsSpec, on_branch: bool } -> Vec<String>, Response::Names(it) => it;
     list_agents = ListAgents { name: Option<String> } -> Vec<AgentInfo>, Response::Agents(it) => it;
-    start_run = StartRun { agent: String, owner: Option<String>, scope: Scope, branch: Option<String>, keep_sec: u64 }
-        -> RunInfo, Response::Run(it) => it;
-    run_warnings = RunWarnings { agent: String, generation: u64 } -> Vec<String>, Response::Names(it) => it;
     undo = Undo { agent: String, last: bool, dry_run: bool } -> UndoInfo, Response::Undone(it) => it;
     undo_paths = UndoPaths { agent: String, last: bool, dry_run: bool, paths: Vec<RawPath> }
         -> UndoInfo, Response::Undone(it) => it;

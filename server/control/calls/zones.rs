@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use nexus::remote::messages::RawPath;
-use nexus::zones::{Account, KeptBackup, KeptVersion, ZoneIds, ZoneMode};
+use nexus::zones::{Account, KeptBackup, KeptVersion};
 
 use super::call::{Answer, Call, calls, reader, records, unexpected};
 use crate::reply::Reply;
@@ -30,11 +30,6 @@ records! {
 calls! { ZoneRequest -> Reply:
     list_zones = List -> Zones;
     probe_zones = Probe -> Zones;
-    share = Share { inode: u64, name: String, ttl_sec: u64, replicas: Option<u32>, open: bool }
-        -> String, Reply::Text { text } => text;
-    share_with = ShareWith {
-        inode: u64, name: String, ttl_sec: u64, replicas: Option<u32>, open: bool, mode: ZoneMode, ids: Option<ZoneIds>
-    } -> String, Reply::Text { text } => text;
     invite = Invite { name: String, ttl_sec: u64, witness: bool } -> String, Reply::Text { text } => text;
     join = Join { invite: Option<String>, inode: u64 } -> String, Reply::Text { text } => text;
     join_by_path = JoinByPath { address: String, names: Vec<String>, inode: u64 }
@@ -57,8 +52,7 @@ calls! { ZoneRequest -> Reply:
     create_zone_with_store = CreateWithStore { name: String, owner: (u32, u32), setup: Box<ZoneStoreSetup> }
         -> String, Reply::Text { text } => text;
     zone_stores = Stores -> ZoneStoreMap, Reply::ZoneStores { stores } => stores;
-    store_backups = StoreBackups { place: StorePlace } -> Vec<i64>, Reply::StoreBackups { times, .. } => times;
-    judge_store_backups = StoreBackups { place: StorePlace } -> crate::StoreBackupList,
+    store_backups = StoreBackups { place: StorePlace } -> crate::StoreBackupList,
         Reply::StoreBackups { times, flaws } => crate::StoreBackupList { times, flaws };
     restore_from_store = RestoreFromStore { place: StorePlace, at: Option<i64>, inode: u64 } -> RestoredZone;
     zone_owner = Owner { name: String } -> Option<Account>, Reply::ZoneOwner { owner } => owner;
@@ -74,4 +68,9 @@ calls! { ZoneRequest -> Reply:
         -> Vec<ZoneConflictStatus>, Reply::ZoneConflicts { conflicts } => conflicts;
     pin = Pin { name: String, path: RawPath } -> u64, Reply::Warmed { bytes, .. } => bytes;
     list_pins = Pins { name: String } -> Vec<RawPath>, Reply::Pins { paths } => paths;
+}
+
+/// Asks for [`ZoneRequest::Share`].
+pub fn share(share: NewShare) -> Call<String> {
+    Call { request: ZoneRequest::Share(share).into(), read: reader!(Reply, String, Reply::Text { text } => text) }
 }

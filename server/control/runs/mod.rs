@@ -26,7 +26,6 @@ use crate::{DiffDetail, PathArgument, PathSelection, RawPath};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 #[allow(missing_docs, reason = "the fields are the arguments of the commands")]
-#[non_exhaustive]
 pub enum RunRequest {
     /// Returns [`RunReply::Inherited`]: the limits that a run of the agent can only narrow.
     Inherit { agent: String, owner: Option<String> },
@@ -45,13 +44,12 @@ pub enum RunRequest {
     Undo { runs: RunSelector, since: u32, paths: Vec<PathArgument>, dry_run: bool },
     /// Returns the new checkpoint's number as [`RunReply::Checkpoint`].
     Checkpoint { number: u64 },
-    /// Records connections. Returns [`RunReply::Allowed`], of which the sender has applied the first `applied`.
-    Report { number: u64, connections: Vec<Connection>, applied: usize },
     /// Allows further hosts, and returns once the run has applied them.
     Allow { number: u64, hosts: Vec<String> },
     /// Allows or publishes a further port, and returns once the run has done so or has failed to.
     AllowPort { number: u64, port: PortGrant },
-    /// Does what [`RunRequest::Report`] does, and says what has become of granted ports. Returns [`RunReply::Granted`].
+    /// Records connections, and says what has become of granted ports. Returns [`RunReply::Granted`], of whose hosts the
+    /// sender has applied the first `applied`.
     Poll { number: u64, connections: Vec<Connection>, applied: usize, ports: Vec<PortOutcome> },
     /// Sets, if given, how much the saved versions of tracked directories may take. Returns [`RunReply::Space`].
     Limit { limit_bytes: Option<u64> },
@@ -72,8 +70,7 @@ pub enum RunRequest {
     Show { number: u64, path: PathArgument, version: u32 },
     /// Removes the saved versions of a finished run in a tracked directory. Returns [`RunReply::Space`].
     DropVersions { number: u64 },
-    /// Returns [`RunReply::Notices`] about the held changes that a new run does not see. A daemon that knows this request
-    /// holds changes.
+    /// Returns [`RunReply::Notices`] about the held changes that a new run does not see.
     HeldNotices { number: Option<u64> },
     /// Streams held changes, as [`RunRequest::Diff`] does.
     DiffHeld { by: HeldBy, paths: Vec<RawPath>, detail: DiffDetail },
@@ -81,7 +78,7 @@ pub enum RunRequest {
     Accept { by: HeldBy, paths: Vec<RawPath>, decision: Decision, dry_run: bool },
     /// Lifts patterns, and files by their absolute paths, in a run that is in progress.
     Lift { number: u64, rules: Vec<String> },
-    /// Returns [`RunReply::Done`]. A daemon that knows this request takes [`NewRun::repository`].
+    /// Returns [`RunReply::Done`]. The commands of release 0.5.0 ask this before they send [`NewRun::repository`].
     CanLinkRepository,
     /// Begins a step of an active run. Returns [`RunReply::Step`]. Those that its command asks for have limits.
     AddStep { number: u64, cause: StepCause, label: String, from_inside: bool },
@@ -124,7 +121,7 @@ pub struct WorkspaceOrigin {
     pub directory: RawPath,
     /// Differs between users, and between directories that have had that path on any server.
     pub project_id: String,
-    /// Differs between branches that have had the name. A snapshot has none, and release 0.3.0 does not tell.
+    /// Differs between branches that have had the name. A snapshot has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub branch_id: Option<u64>,
 }
@@ -197,7 +194,6 @@ pub enum RunSelector {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs, reason = "each request names its reply")]
-#[non_exhaustive]
 pub enum RunReply {
     Done,
     Inherited(Vec<Containment>),
@@ -208,7 +204,6 @@ pub enum RunReply {
     Runs(Vec<RunStatus>),
     Undone { runs: Vec<u64>, info: Box<UndoInfo> },
     Checkpoint(u32),
-    Allowed(Vec<String>),
     Granted(Granted),
     Space(SavedSpace),
     Versions(Vec<VersionStatus>),
@@ -227,7 +222,6 @@ pub enum RunReply {
 /// A version of a file from the time of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct VersionStatus {
     /// The run.
     pub run: u64,
@@ -280,7 +274,6 @@ pub enum RunState {
 /// A run. The daemon stores it in this form.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct RunStatus {
     /// Its number in its volume.
     pub number: u64,

@@ -81,7 +81,7 @@ impl StepStatus {
         {
             text += &format!(" +{added} -{deleted}");
         }
-        for part in self.git.unwrap_or_default().describe_with(ignored) {
+        for part in self.git.unwrap_or_default().describe(ignored) {
             text += &format!(", {part}");
         }
         text
@@ -99,7 +99,7 @@ pub struct GitCounts {
 
 impl GitCounts {
     /// Names the changes that a diff leaves out, of which there are `ignored` in all.
-    pub fn describe_with(self, ignored: u64) -> Vec<String> {
+    pub fn describe(self, ignored: u64) -> Vec<String> {
         let mut parts = Vec::new();
         if self.commits > 0 {
             parts.push(count(self.commits, "commit"));

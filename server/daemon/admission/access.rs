@@ -142,9 +142,7 @@ impl<'a> Access<'a> {
             | Request::Evict { inodes }
             | Request::FlushFiles { inodes, .. } => on_each(inodes, Action::Read),
             Request::Place { inodes, .. } | Request::Migrate { inodes, .. } => on_each(inodes, Action::Write),
-            Request::Zone { ask: ZoneRequest::Share { inode, .. } | ZoneRequest::ShareWith { inode, .. } } => {
-                on_each(&[*inode], Action::Share)
-            }
+            Request::Zone { ask: ZoneRequest::Share(share) } => on_each(&[share.inode], Action::Share),
             Request::Zone { ask: ZoneRequest::Invite { name, .. } } => {
                 let root = self.volume.zone_manager().find(name).ok().map(|zone| FileId::new(zone.index(), Ino::ROOT));
                 let allowed = root.and_then(|root| self.require(root, Action::Share).ok());
@@ -344,6 +342,7 @@ mod tests {
                 variants(json!({ "do": group, "ask": { tag: "?" } })).iter().map(|name| format!("{group} {name}")),
             );
         }
+        assert!(all.remove("zone share_with"), "the other name of `zone share`");
         assert_eq!(samples().map(|(request, _)| request.name()).collect::<BTreeSet<_>>(), all);
     }
 

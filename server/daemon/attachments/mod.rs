@@ -277,13 +277,8 @@ impl Attachments {
         }
     }
 
-    /// Attaches a bucket at the absolute path `target`.
-    pub fn attach(&self, target: &Path, spec: Spec) -> CodedResult<()> {
-        self.attach_with(target, spec, false)
-    }
-
     /// Attaches a bucket at the absolute path `target`, optionally with modification times in object metadata.
-    pub fn attach_with(&self, target: &Path, spec: Spec, keep_mtime: bool) -> CodedResult<()> {
+    pub fn attach(&self, target: &Path, spec: Spec, keep_mtime: bool) -> CodedResult<()> {
         if let Some(condition) = self.list_condition() {
             return Err(error!(Damaged, "{}", condition.message));
         }

@@ -3,7 +3,9 @@
 use std::os::fd::OwnedFd;
 
 use nexus::content::{Cursor, Garbage, Residency};
-use nexus_control::{Parts, Reply, Request, RunRequest, SnapshotReply, SnapshotRequest, ZoneRequest, reply_with};
+use nexus_control::{
+    NewShare, Parts, Reply, Request, RunRequest, SnapshotReply, SnapshotRequest, ZoneRequest, services_reply,
+};
 use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_kernel::{BlobId, FileId};
@@ -48,9 +50,7 @@ impl VolumeServer {
         }
         // Of the changes, these can take rights away. Views must not go on showing directories that they have cached.
         let is_routine = matches!(request, api::Request::EndRun { .. } | api::Request::Heartbeat { .. });
-        if answer == api::Response::Done && !is_routine
-            || matches!(request, api::Request::Unload { .. } | api::Request::StartRun { .. })
-        {
+        if answer == api::Response::Done && !is_routine || matches!(request, api::Request::Unload { .. }) {
             self.daemon.await_leases();
         }
         if let api::Response::NewToken { secret, .. } = &mut answer
@@ -76,7 +76,6 @@ impl VolumeServer {
         let mounts = naming.mount_map(&*self.served.mounts);
         let served = Served { paths_from_root: naming.is_root(), ..(*self.served).clone() };
         let of_runs = runs::Context { served: &served, runs: &self.runs, caller, mounts: &mounts };
-        runs::check_containment(&of_runs, &request)?;
         if let Some(reply) = runs::answer_for_tracked(&of_runs, &request, parts)? {
             return Ok(reply);
         }
@@ -196,9 +195,11 @@ impl VolumeServer {
                 let migrated = self.volume().placement_manager().migrate(&naming.nodes(&inodes), &store)?;
                 Ok(Reply::Migrated { bytes: migrated.bytes, more: migrated.more })
             }
-            Request::Attach { target, spec } => self.served.attachments.attach(&target, spec).map(|()| Reply::Done),
+            Request::Attach { target, spec } => {
+                self.served.attachments.attach(&target, spec, false).map(|()| Reply::Done)
+            }
             Request::AttachKeepingMtime { target, spec } => {
-                self.served.attachments.attach_with(&target, spec, true).map(|()| Reply::Done)
+                self.served.attachments.attach(&target, spec, true).map(|()| Reply::Done)
             }
             Request::AttachmentSet { target, limits } => {
                 let limits = self.served.attachments.set_limits(&target, limits_change(&limits)?)?;
@@ -207,7 +208,7 @@ impl VolumeServer {
             Request::Detach { target, discard } => {
                 self.served.attachments.detach(&target, discard).map(|()| Reply::Done)
             }
-            Request::Zone { ask: ask @ (ZoneRequest::Share { inode, .. } | ZoneRequest::ShareWith { inode, .. }) } => {
+            Request::Zone { ask: ask @ ZoneRequest::Share(NewShare { inode, .. }) } => {
                 if self.served.attachments.is_any_within(naming.node(inode)) {
                     combinations::check(Operation::Share, Situation::BucketBelow)
                         .context("a bucket is attached in that directory")?;
@@ -250,7 +251,9 @@ impl VolumeServer {
                     .map(|quotas| Reply::Quotas { quotas })
             }
             Request::Zone { ask } => self.served.zones.handle(ask, |inode| naming.node(inode)),
-            Request::Services { ask } => reply_with(self.ask_services(sender, &ask)?, parts),
+            // Its sender numbers no runs, and would apply neither the agent's network rules nor its limits.
+            Request::Services { ask: api::Request::StartRun { .. } } => Err(nexus_control::outdated_command()),
+            Request::Services { ask } => services_reply(self.ask_services(sender, &ask)?, parts),
             Request::Connect { .. } | Request::Ui { .. } => {
                 Err(error!(Protocol, "the request must come through a control socket"))
             }

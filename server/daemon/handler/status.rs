@@ -101,7 +101,7 @@ impl VolumeServer {
                 .collect(),
             services: self.volume().services().list(),
             server: self.clients.status(),
-            activity: Some(Activity {
+            activity: Activity {
                 operations: self.daemon.operation_counters()(),
                 wal_syncs: state.wal.syncs,
                 wal_bytes: state.wal.bytes,
@@ -111,7 +111,7 @@ impl VolumeServer {
                 gc_freed_bytes: state.gc.freed_bytes,
                 gc_copied_bytes: state.gc.copied_bytes,
                 cache_limit_bytes: self.volume().cache_manager().limit_bytes(),
-            }),
+            },
         }
     }
 

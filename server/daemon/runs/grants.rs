@@ -67,7 +67,6 @@ pub(super) fn allow_port(context: &Context<'_>, number: u64, port: PortGrant) ->
     match active.get_mut(&number).ok_or_else(ended)?.ports.remove(&port).flatten() {
         Some(PortOutcome { error: None, .. }) => Ok(()),
         Some(PortOutcome { error: Some(problem), .. }) => Err(error!(InvalidState, "{problem}")),
-        None => Err(error!(Unavailable, "run {number} has not confirmed the port")
-            .hint("it may be suspended, or an older nexus-fuse may have started it")),
+        None => Err(error!(Unavailable, "run {number} has not confirmed the port").hint("it may be suspended")),
     }
 }

@@ -159,11 +159,12 @@ pub(super) struct Version {
 
 /// Describes the version that follows `earlier`.
 pub(super) fn version_status(run: &RunStatus, earlier: &[Version], stat: FileStat) -> VersionStatus {
-    let mut status = VersionStatus::default();
-    status.run = run.number;
-    status.version = earlier.len() as u32 + 1;
-    status.size_bytes = stat.size_bytes;
-    status.modified = stat.mtime.sec;
-    status.is_saved = true;
-    status
+    VersionStatus {
+        run: run.number,
+        version: earlier.len() as u32 + 1,
+        size_bytes: stat.size_bytes,
+        modified: stat.mtime.sec,
+        is_saved: true,
+        ..VersionStatus::default()
+    }
 }

@@ -79,10 +79,7 @@ impl Unreadable {
 }
 
 fn expired(number: u64) -> RunStatus {
-    let mut run = RunStatus::default();
-    run.number = number;
-    run.state = RunState::Expired;
-    run
+    RunStatus { number, state: RunState::Expired, ..RunStatus::default() }
 }
 
 /// A directory without a status is left from a start or removal that was interrupted.
@@ -574,11 +571,12 @@ mod tests {
     use super::*;
 
     fn finished_run() -> RunStatus {
-        let mut run = RunStatus::default();
-        run.state = RunState::Finished;
-        run.expires = i64::MAX;
-        run.saved_bytes = DEFAULT_LIMIT_BYTES;
-        run
+        RunStatus {
+            state: RunState::Finished,
+            expires: i64::MAX,
+            saved_bytes: DEFAULT_LIMIT_BYTES,
+            ..RunStatus::default()
+        }
     }
 
     #[test]
@@ -619,9 +617,7 @@ mod tests {
     fn a_reader_keeps_only_its_own_run_from_making_room() {
         let data = tempfile::tempdir().unwrap();
         let ledger = Ledger::new(data.path());
-        let mut finished = RunStatus::default();
-        finished.state = RunState::Finished;
-        finished.saved_bytes = 50;
+        let finished = RunStatus { state: RunState::Finished, saved_bytes: 50, ..RunStatus::default() };
         let [read, other] = [(); 2].map(|()| ledger.add(finished.clone(), false).unwrap().number);
         ledger.recount();
         ledger.set_limit(100).unwrap();

@@ -47,7 +47,7 @@ use parking_lot::{Condvar, Mutex};
 pub(crate) use self::held::forget_earlier_branch;
 use self::ledger::Ledger;
 pub use self::ledger::{release_reserve_if_full, saved_space};
-pub(crate) use self::requests::{answer, answer_for_tracked, check_containment};
+pub(crate) use self::requests::{answer, answer_for_tracked};
 use self::steps::activity::Activity;
 use self::steps::log::StepLog;
 pub(crate) use self::workspaces::{SessionFiles, WorkspaceClient};

@@ -154,11 +154,6 @@ pub(crate) fn answer(
         RunRequest::Revert { runs, scope, dry_run } => revert::answer(context, &runs, &scope, dry_run),
         RunRequest::Rewind { runs, step, dry_run } => rewind::answer(context, &runs, step, dry_run),
         RunRequest::Redo { runs, dry_run } => redo::answer(context, &runs, dry_run),
-        RunRequest::Report { number, connections, applied } => {
-            let run = context.run(number)?;
-            services.record_connections(&run.agent, run.generation, &connections)?;
-            Ok(RunReply::Allowed(grants::poll(runs, number, applied, Vec::new()).hosts))
-        }
         RunRequest::Poll { number, connections, applied, ports } => {
             let run = context.run(number)?;
             services.record_connections(&run.agent, run.generation, &connections)?;
@@ -179,29 +174,19 @@ pub(crate) fn answer(
         RunRequest::Own { connections } => {
             Ok(RunReply::Inherited(services.report_own_command(context.caller, &connections)?))
         }
-        _ => Err(error!(UnknownRequest, "the daemon does not know this request about runs")),
+        RunRequest::FindWorkspace { .. } | RunRequest::Hold { .. } => {
+            Err(error!(Unsupported, "only the client of a server can ask about its workspace"))
+        }
     }
 }
 
 /// What a list shows of a run whose record cannot be read.
 fn stand_in(unreadable: &Unreadable) -> RunStatus {
-    let mut run = RunStatus::default();
-    run.number = unreadable.number;
-    run.state = RunState::Interrupted;
-    run.command = format!("({})", unreadable.cause);
-    run
-}
-
-/// Refuses the older request to start a run if the agent has network rules or limits, since its sender applies none.
-pub(crate) fn check_containment(context: &Context<'_>, request: &Request) -> CodedResult<()> {
-    let Request::Services { ask: api::Request::StartRun { agent, owner, .. } } = request else { return Ok(()) };
-    // Any other mistake is for the request itself to report.
-    match context.served.volume.service_manager().inherited_containment(context.caller, agent, owner.as_deref()) {
-        Ok(all) if !all.is_empty() => {
-            Err(error!(Unsupported, "agent {agent} has network rules or limits, which this client cannot apply")
-                .hint("use nexus-fuse 0.2.0 or later"))
-        }
-        _ => Ok(()),
+    RunStatus {
+        number: unreadable.number,
+        state: RunState::Interrupted,
+        command: format!("({})", unreadable.cause),
+        ..RunStatus::default()
     }
 }
 
@@ -250,8 +235,8 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
     }
     let _starting = runs.starting.lock();
     runs.ledger.remove_expired();
-    let mut run = RunStatus::default();
-    run.agent = if new.may_rename { idle_agent(context, &new.agent)? } else { new.agent.clone() };
+    let agent = if new.may_rename { idle_agent(context, &new.agent)? } else { new.agent.clone() };
+    let mut run = RunStatus { agent, ..RunStatus::default() };
     if !services.acts_for(context.caller, &format!("agent:{}", run.agent))? {
         own::check_name_is_free(&context.served.volume, &run.agent)?;
     }

@@ -375,14 +375,16 @@ pub(super) struct OwnChanges<'a> {
 
 impl<'a> OwnChanges<'a> {
     pub fn new(runs: &'a Runs, kind: RunKind, dir: &Path, branch: Option<&str>, command: String) -> OwnChanges<'a> {
-        let mut status = RunStatus::default();
-        status.kind = kind;
-        status.directory = RawPath(dir.to_owned());
-        status.tracked = true;
-        status.identity = identity(dir);
-        status.branch = branch.map(str::to_owned);
-        status.command = command;
-        status.expires = now_sec() + OWN_KEEP_SEC;
+        let status = RunStatus {
+            kind,
+            directory: RawPath(dir.to_owned()),
+            tracked: true,
+            identity: identity(dir),
+            branch: branch.map(str::to_owned),
+            command,
+            expires: now_sec() + OWN_KEEP_SEC,
+            ..RunStatus::default()
+        };
         OwnChanges { runs, status, begun: Cell::new(None) }
     }
 

@@ -97,15 +97,18 @@ impl WorkspaceClient<'_> {
             let branch = origin.client.as_ref().and_then(|client| client.branch_id);
             !ledger.is_kept(origin.run) && branch.is_some_and(|own| branches.iter().all(|(_, id)| *id != own))
         })?;
-        let mut run = RunStatus::default();
-        run.state = RunState::Finished;
-        run.lineage = self.volume.service_manager().lineage(self.caller)?;
-        if ledger.count_unused(&run.lineage) >= MAX_UNUSED {
+        let lineage = self.volume.service_manager().lineage(self.caller)?;
+        if ledger.count_unused(&lineage) >= MAX_UNUSED {
             return Err(error!(LimitExceeded, "{MAX_UNUSED} of your runs have failed to start within an hour")
                 .hint("try again later"));
         }
-        run.branch = Some(self.name.to_owned());
-        run.expires = now_sec() + START_SEC;
+        let run = RunStatus {
+            state: RunState::Finished,
+            lineage,
+            branch: Some(self.name.to_owned()),
+            expires: now_sec() + START_SEC,
+            ..RunStatus::default()
+        };
         // After a power cut, another run must not get the number of held changes.
         Ok(ledger.add_unlisted(run, true)?.number)
     }

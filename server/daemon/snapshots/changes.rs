@@ -234,7 +234,7 @@ pub fn send<T>(
     Ok(())
 }
 
-/// Sends notes as text, which is all that clients up to release 0.4.0 read, and again with their kinds.
+/// Sends notes as text, and again with their kinds. `--json` prints both.
 fn send_notes(parts: &mut Parts<'_>, notes: &[String], known: &[TypedNote]) -> CodedResult<()> {
     send(parts, notes.iter().cloned(), |report| &mut report.notes)?;
     send(parts, TypedNote::of_all(notes, known).into_iter(), |report| &mut report.typed_notes)

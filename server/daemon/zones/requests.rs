@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use nexus::config::ByteSize;
 use nexus::zones::{
-    Invite, JoinedZone, LastCopies, RecoveryError, Role, Unmounted, ZoneIds, ZoneMode, own_share, plan_recovery,
-    quorum_advice, recovery_obstacle,
+    Invite, JoinedZone, LastCopies, RecoveryError, Role, Unmounted, ZoneIds, own_share, plan_recovery, quorum_advice,
+    recovery_obstacle,
 };
-use nexus_control::{RawPath, Reply, ZoneRequest};
+use nexus_control::{NewShare, RawPath, Reply, ZoneRequest};
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::{Clock, FileId, SystemClock, ZoneIndex};
 
@@ -33,8 +33,7 @@ impl Zones {
     pub fn handle(&self, request: ZoneRequest, node: impl Fn(u64) -> FileId) -> CodedResult<Reply> {
         if matches!(
             request,
-            ZoneRequest::Share { .. }
-                | ZoneRequest::ShareWith { .. }
+            ZoneRequest::Share(_)
                 | ZoneRequest::Join { .. }
                 | ZoneRequest::JoinByPath { .. }
                 | ZoneRequest::RestoreBackup { .. }
@@ -53,8 +52,7 @@ impl Zones {
     /// The existing zone whose quorum a request needs.
     fn zone_changed_by(&self, request: &ZoneRequest, node: &impl Fn(u64) -> FileId) -> Option<Arc<JoinedZone>> {
         match request {
-            ZoneRequest::Share { inode, .. }
-            | ZoneRequest::ShareWith { inode, .. }
+            ZoneRequest::Share(NewShare { inode, .. })
             | ZoneRequest::Join { inode, .. }
             | ZoneRequest::JoinByPath { inode, .. }
             | ZoneRequest::Mount { inode, .. } => self.joined_at(node(*inode).zone()),
@@ -89,12 +87,7 @@ impl Zones {
         let offline = self.volume.zone_manager().offline();
         let done = |result: nexus::Result<()>| result.map(|()| Reply::Done).map_err(CodedError::from);
         match request {
-            ZoneRequest::Share { inode, name, ttl_sec, replicas, open } => {
-                let mode = ZoneMode::default();
-                let ids = None;
-                self.execute(ZoneRequest::ShareWith { inode, name, ttl_sec, replicas, open, mode, ids }, node)
-            }
-            ZoneRequest::ShareWith { inode, name, ttl_sec, replicas, open, mode, ids } => {
+            ZoneRequest::Share(NewShare { inode, name, ttl_sec, replicas, open, mode, ids }) => {
                 self.ensure_listening()?;
                 let dir = node(inode);
                 let sharing = self.volume.zone_manager().sharing();

@@ -38,8 +38,7 @@ pub(crate) fn share(
     execute: impl FnOnce(ZoneRequest) -> CodedResult<Reply>,
 ) -> CodedResult<Reply> {
     check(volume, setup)?;
-    let NewShare { inode, name, ttl_sec, replicas, open, mode, ids } = share;
-    let reply = execute(ZoneRequest::ShareWith { inode, name, ttl_sec, replicas, open, mode, ids })?;
+    let reply = execute(ZoneRequest::Share(share))?;
     let Reply::Text { text } = &reply else { return Err(nexus_control::calls::unexpected(&reply)) };
     let id = Invite::parse_any_age(text).or_code(ErrorCode::Protocol)?.zone;
     set_first(volume, &volume.zone_manager().find(&id.to_string())?, setup)?;

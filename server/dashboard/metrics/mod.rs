@@ -144,7 +144,7 @@ fn series(metric: &Metric, volume: &Subject<'_>) -> Vec<(Labels, Number)> {
     };
     let stores = status.into_iter().flat_map(Status::remote_stores);
     let zones = status.iter().flat_map(|status| &status.shared_zones);
-    let activity = status.and_then(|status| status.activity.as_ref());
+    let activity = status.map(|status| &status.activity);
     let operations = activity.into_iter().flat_map(|activity| &activity.operations);
     match &metric.source {
         Source::Activity(read) => activity.into_iter().for_each(|activity| add(&[], read(activity))),

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::zones::ZoneMode;
-use nexus_client::find;
 use nexus_client::values::seconds;
-use nexus_control::calls::{self, Zones};
+use nexus_control::calls::{self};
 use nexus_errors::{CodedResult, error};
 use serde_json::{Value, json};
 
@@ -167,11 +166,6 @@ impl Outcome {
     pub fn print(self, format: Format) -> CommandResult {
         format.print(&[self.line], &self.json)
     }
-}
-
-/// Lists the zones with the state of their members. Daemons of 0.1.0 (de83ad5) can only list them.
-pub fn probe(volume: &find::Volume) -> CodedResult<Zones> {
-    volume.call(calls::probe_zones()).or_else(|_| volume.call(calls::list_zones()))
 }
 
 #[cfg(test)]

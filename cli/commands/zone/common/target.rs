@@ -141,8 +141,7 @@ fn all_zones(listed: &Zones) -> Vec<ZoneRef> {
     let open = listed.zones.iter().map(|zone| ZoneRef {
         name: zone.name.clone(),
         id: zone.id.clone(),
-        // Daemons of 0.1.0 (de83ad5) only report where it is mounted.
-        places: if zone.places.is_empty() { zone.mounts.clone() } else { zone.places.clone() },
+        places: zone.places.clone(),
     });
     let closed = listed.closed.iter().map(|zone| ZoneRef {
         name: zone.name.clone(),

@@ -62,13 +62,10 @@ pub struct AfterRemoval {
 /// Counts the copies in a zone from which `member` was just removed.
 pub fn after_removal(target: &Target, member: &str) -> CodedResult<AfterRemoval> {
     let lost = match fetch(target) {
-        // An older daemon cannot count, and a witness has no files.
-        Err(error)
-            if matches!(error.code(), ErrorCode::UnknownRequest | ErrorCode::Unsupported | ErrorCode::InvalidState) =>
-        {
+        // A witness has no files.
+        Err(error) if matches!(error.code(), ErrorCode::Unsupported | ErrorCode::InvalidState) => {
             warn(&format!(
-                "{member} may have had the last copy of some files: check with `nexus-fuse zone lost {}` on a full member \
-                 that runs 0.3.0 or later",
+                "{member} may have had the last copy of some files: check with `nexus-fuse zone lost {}` on a full member",
                 target.zone.name
             ));
             LostFiles::default()

@@ -5,11 +5,10 @@ use std::time::Duration;
 use clap::Args;
 use nexus::config::input;
 use nexus::state::ConditionKind;
-use nexus_client::find::{STEP_TIMEOUT, is_unknown_request};
+use nexus_client::find::STEP_TIMEOUT;
 use nexus_control::{Request, ZoneRequest, calls};
-use nexus_errors::CodedResult;
 
-use crate::commands::zone::common::{Outcome, Target, ZoneSelector};
+use crate::commands::zone::common::{Outcome, ZoneSelector};
 use crate::commands::zone::status::describe_offline;
 use crate::exit::CommandResult;
 use crate::output::{size, warn};
@@ -62,7 +61,7 @@ pub fn run(args: &SyncArgs) -> CommandResult {
             }
             lacks_content |= condition.kind == ConditionKind::ZonePinIncomplete;
         }
-        let missing_bytes = if timeout.is_some() { missing_bytes(target)? } else { 0 };
+        let missing_bytes = if timeout.is_some() { target.call(calls::missing_content)? } else { 0 };
         if missing_bytes > 0 {
             warn(&format!(
                 "zone {zone}: {} of content is not on this node yet, and can't be read offline. Wait longer, or see \
@@ -85,12 +84,4 @@ pub fn run(args: &SyncArgs) -> CommandResult {
         }
         Ok(Outcome::message(zone, message).with("conflicts", conflicts).with("lacks_content", lacks_content))
     })
-}
-
-fn missing_bytes(target: &Target) -> CodedResult<u64> {
-    match target.call(calls::missing_content) {
-        // A daemon before 0.5.0 does not count it.
-        Err(error) if is_unknown_request(&error) => Ok(0),
-        counted => counted,
-    }
 }

@@ -119,7 +119,7 @@ fn restore(args: &RestoreArgs, call: impl FnOnce(u64) -> Call<RestoredZone>) -> 
 
 fn list(args: &RestoreArgs, place: StorePlace) -> CommandResult {
     let volume = volume_of(args.mount.as_deref())?;
-    let backups = Progress::during("listing the backups", || volume.call(calls::judge_store_backups(place)))?;
+    let backups = Progress::during("listing the backups", || volume.call(calls::store_backups(place)))?;
     // Scripts take each line for a time.
     for flaw in &backups.flaws {
         crate::output::warn(&format!("the backup of {} is not complete: {}", time(flaw.time), flaw.state));

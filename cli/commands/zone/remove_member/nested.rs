@@ -1,6 +1,5 @@
 //! The nested zones that a removed member is still in: finds them, warns of them, and removes it there.
 
-use nexus_client::find::is_unknown_request;
 use nexus_control::{NestedMembership, calls};
 use nexus_errors::{CodedError, CodedResult, error};
 use serde_json::{Value, json};
@@ -14,8 +13,7 @@ pub(super) struct Node<'a> {
     outer: &'a Target,
     /// The member, as the user named it.
     name: &'a str,
-    /// `None` if the daemon is too old to tell.
-    writer: Option<u32>,
+    writer: u32,
 }
 
 /// The zones below the outer one that the node is or may be in.
@@ -31,26 +29,15 @@ struct NestedZone {
 }
 
 impl<'a> Node<'a> {
-    /// Identifies a member of `outer`. An older daemon cannot, which is an error only if `is_required`.
-    pub fn identify(outer: &'a Target, name: &'a str, is_required: bool) -> CodedResult<Node<'a>> {
-        let writer = match outer.call(|zone| calls::member_writer(zone, name.to_owned())) {
-            Ok(writer) => Some(writer),
-            Err(error) if !is_unknown_request(&error) => return Err(error),
-            Err(_) if is_required => {
-                return Err(error!(UnknownRequest, "--nested needs a daemon of version 0.3.0 or later")
-                    .hint("upgrade it, or remove the member from each zone by itself"));
-            }
-            Err(_) => None,
-        };
+    /// Identifies a member of `outer`.
+    pub fn identify(outer: &'a Target, name: &'a str) -> CodedResult<Node<'a>> {
+        let writer = outer.call(|zone| calls::member_writer(zone, name.to_owned()))?;
         Ok(Node { outer, name, writer })
     }
 
     /// Asks the daemon. If that fails, the outer zone itself is reported as unchecked.
     pub fn nested_zones(&self) -> NestedZones<'_> {
-        let found = match self.writer {
-            Some(writer) => self.outer.call(|zone| calls::nested_memberships(zone, writer)),
-            None => Err(error!(UnknownRequest, "the daemon is older than 0.3.0")),
-        };
+        let found = self.outer.call(|zone| calls::nested_memberships(zone, self.writer));
         let found = found.unwrap_or_else(|error| {
             vec![NestedMembership {
                 name: self.outer.zone.name.clone(),

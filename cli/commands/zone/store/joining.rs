@@ -5,8 +5,7 @@ use std::path::Path;
 use clap::Args;
 use nexus::config::{StoreUrl, input};
 use nexus::zones::ZoneStoreStatus;
-use nexus_client::find;
-use nexus_control::{StoreAccess, ZoneRequest, calls};
+use nexus_control::{StoreAccess, ZoneRequest};
 use nexus_errors::{CodedError, CodedResult, error};
 use serde_json::json;
 
@@ -33,14 +32,6 @@ impl JoinStoreFlags {
     /// Whether any flag is given.
     pub fn are_given(&self) -> bool {
         *self != JoinStoreFlags::default()
-    }
-
-    /// Fails, before anything is joined, if the daemon is too old for the flags.
-    pub fn check(&self, volume: &find::Volume) -> CodedResult<()> {
-        if self.are_given() {
-            volume.call(calls::zone_stores())?;
-        }
-        Ok(())
     }
 
     /// Applies the flags to the zone that was joined at `directory`, and adds its store to the outcome of the join.

@@ -15,12 +15,9 @@ use nexus::backup::KeepTier;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The stores of a volume's zones. A daemon that does not know the request has none.
+/// The stores of a volume's zones.
 pub fn stores_of(volume: &find::Volume) -> CodedResult<ZoneStoreMap> {
-    match volume.call_within(calls::zone_stores(), TIMEOUT) {
-        Err(error) if find::is_unknown_request(&error) => Ok(ZoneStoreMap::new()),
-        result => result,
-    }
+    volume.call_within(calls::zone_stores(), TIMEOUT)
 }
 
 /// The store's URL, with its endpoint if it has one.
