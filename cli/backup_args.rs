@@ -1,5 +1,6 @@
 //! The values of the flags that select a backup, and that say how long backups are kept.
 
+use nexus_kernel::util::date;
 use jiff::tz::TimeZone;
 use nexus::backup::{BackupChoice, KeepTier};
 use nexus::config::input;
@@ -38,8 +39,8 @@ fn time_ms(text: &str, now: jiff::Timestamp, zone: TimeZone) -> Option<i64> {
         let age = input::duration_with_unit(text).ok()?;
         return now.as_millisecond().checked_sub(age.as_millis().try_into().ok()?);
     }
-    if let Ok(time) = chrono::DateTime::parse_from_rfc3339(text) {
-        return Some(time.timestamp_millis() + rest_of_second);
+    if let Some(time) = date::parse(text) {
+        return Some(time.sec * 1000 + i64::from(time.nsec / 1_000_000) + rest_of_second);
     }
     let local = |text: &str| {
         let formats = ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"];

@@ -44,18 +44,16 @@ pub fn script(argv: &[OsString], dir: &Path) -> CodedResult<Option<(usize, Blob)
             printable(typed)
         ));
     }
-    // A script that a Windows tool has saved as UTF-16 starts with a byte order mark, and then with `#!`.
-    if position == 0 && (content.starts_with(b"\xff\xfe#\0!\0") || content.starts_with(b"\xfe\xff\0#\0!")) {
-        content = nexus::config::input::decode(&content).map_or(content, String::into_bytes);
-    }
     let first_line = content.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    if position == 0
-        && (first_line.starts_with(b"\xef\xbb\xbf#!") || first_line.starts_with(b"#!") && first_line.ends_with(b"\r"))
-    {
-        // Linux would not find its interpreter, and a shell would take each carriage return for a part of a word.
-        let text = String::from_utf8(content)
-            .map_err(|_| error!(InvalidInput, "{}, line 1: the line ends in a carriage return", printable(typed)))?;
-        content = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").into_bytes();
+    let is_runnable = first_line.starts_with(b"#!") && !first_line.ends_with(b"\r");
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(&content);
+    if position == 0 && text.starts_with("#!") && !is_runnable {
+        // A Windows tool has saved it. Linux would not find its interpreter, and a shell would take each carriage return
+        // for a part of a word.
+        if has_errors {
+            return Err(error!(InvalidInput, "{}, line 1: the line ends in a carriage return", printable(typed)));
+        }
+        content = text.replace("\r\n", "\n").into_bytes();
     }
     Ok(Some((position, Blob(content))))
 }
@@ -93,6 +91,8 @@ mod tests {
         std::fs::write(dir.path().join("a.sh"), "\u{feff}#!/bin/sh\r\ntrue\r\n").unwrap();
         let find = |line: &str| script(&line.split(' ').map(OsString::from).collect::<Vec<_>>(), dir.path());
         assert_eq!(find("./a.sh x"), Ok(Some((0, Blob(b"#!/bin/sh\ntrue\n".to_vec())))));
+        std::fs::write(dir.path().join("utf16"), b"\xff\xfe#\0!\0x\0\r\0\n\0").unwrap();
+        assert_eq!(find("./utf16"), Ok(Some((0, Blob(b"#!x\n".to_vec())))));
         assert_eq!(find("/usr/bin/python3.12 a.sh").unwrap().unwrap().0, 1);
         assert_eq!(find("bash -e -o pipefail a.sh").unwrap().unwrap().0, 4);
         for line in ["cat a.sh", "sh -ec a.sh", "python3 -m pytest a.sh", "/bin/sh"] {

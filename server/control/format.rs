@@ -1,5 +1,6 @@
 //! The text forms of the values in replies, for the command line and the dashboard.
 
+use nexus_kernel::util::date;
 use nexus::config::ByteSize;
 use nexus_kernel::Timestamp;
 use nexus_kernel::util::text::printable;
@@ -37,21 +38,7 @@ pub fn command_line(argv: &[RawPath]) -> String {
 
 /// Formats a time as RFC 3339, in UTC with milliseconds.
 pub fn rfc3339(time: Timestamp) -> String {
-    let days = time.sec.div_euclid(86_400);
-    let second = time.sec.rem_euclid(86_400);
-    // Converts days to a Gregorian date, using 400-year cycles whose years start in March
-    // (Howard Hinnant, "chrono-compatible low-level date algorithms").
-    let shifted = days + 719_468;
-    let cycle = shifted.div_euclid(146_097);
-    let day_of_cycle = shifted.rem_euclid(146_097);
-    let year_of_cycle = (day_of_cycle - day_of_cycle / 1_460 + day_of_cycle / 36_524 - day_of_cycle / 146_096) / 365;
-    let day_of_year = day_of_cycle - (365 * year_of_cycle + year_of_cycle / 4 - year_of_cycle / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year = year_of_cycle + cycle * 400 + i64::from(month <= 2);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", time.nsec / 1_000_000)
+    format!("{:04}-{}.{:03}Z", date::year(time.sec), date::format(time.sec, "%m-%dT%T"), time.nsec / 1_000_000)
 }
 
 #[cfg(test)]
@@ -66,6 +53,7 @@ mod tests {
             (951_782_400, "2000-02-29T00:00:00.000Z"),
             (1_709_251_200, "2024-03-01T00:00:00.000Z"),
             (4_107_542_400, "2100-03-01T00:00:00.000Z"),
+            (253_402_300_800, "10000-01-01T00:00:00.000Z"),
             (-1, "1969-12-31T23:59:59.000Z"),
         ] {
             assert_eq!(rfc3339(Timestamp { sec, nsec: 0 }), expected);

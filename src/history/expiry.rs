@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::fs;
 
-use chrono::DateTime;
+use nexus_kernel::util::date;
 use nexus_kernel::BranchId;
 use nexus_kernel::command::HistoryOp;
 use nexus_kernel::model::Branch;
@@ -56,7 +56,7 @@ impl Notes<'_> {
         let expires = self.branch_expiry(id)?;
         let left_sec = expires.saturating_sub(self.now_sec());
         let within = WARNINGS.into_iter().find(|notice| left_sec <= notice.sec)?.text;
-        let time = |sec| DateTime::from_timestamp(sec, 0).unwrap_or_default().format("%Y-%m-%d %H:%M:%S UTC");
+        let time = |sec| date::format(sec, "%Y-%m-%d %H:%M:%S UTC");
         let state = match self.kept_until(id) {
             Some(until) => format!("has expired, and its files are kept until {}", time(until)),
             None => format!("expires within {within}, at {}", time(expires)),

@@ -2,7 +2,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-use chrono::DateTime;
+use nexus_kernel::util::date;
 use nexus_errors::error;
 use nexus_kernel::Timestamp;
 
@@ -26,8 +26,7 @@ pub(super) fn check_free(catalog: &Catalog, name: &str) -> Result<()> {
 
 /// Returns an unused name made of a prefix and a time in UTC. It has no colons, which many programs take for separators.
 pub(super) fn from_time(catalog: &Catalog, prefix: &str, now: Timestamp) -> Result<String> {
-    let time = DateTime::from_timestamp(now.sec, 0).unwrap_or_default();
-    let stem = format!("{prefix}{}", time.format("%Y-%m-%dT%H-%M-%SZ"));
+    let stem = format!("{prefix}{}", date::format(now.sec, "%Y-%m-%dT%H-%M-%SZ"));
     let mut name = stem.clone();
     let mut number = 1u32;
     while catalog.branch_named(&name)?.is_some() || !catalog.snapshots_named(&name)?.is_empty() {

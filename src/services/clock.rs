@@ -4,14 +4,10 @@
 
 use std::time::Duration;
 
+pub use nexus_kernel::util::date::rfc3339 as time_text;
 use nexus_kernel::{Clock, Timestamp};
 
 use crate::util::nanoseconds;
-
-/// A time in seconds since 1970, as RFC 3339.
-pub fn time_text(sec: i64) -> String {
-    chrono::DateTime::from_timestamp(sec, 0).unwrap_or_default().to_rfc3339_opts(chrono::SecondsFormat::Secs, true)
-}
 
 /// Reads the clock that the `Host` provides.
 #[derive(Clone, Copy)]

@@ -1,16 +1,10 @@
 //! Small helpers that several services share: conversions, random numbers, and a stoppable thread.
 
+pub use ::hex::encode as hex;
 pub use nexus_kernel::util::worker::{Stop, Worker};
 
 pub fn nanoseconds(time: nexus_kernel::Timestamp) -> i64 {
     time.sec.saturating_mul(1_000_000_000).saturating_add(time.nsec.into())
-}
-
-pub fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    let mut text = String::with_capacity(2 * bytes.len());
-    text.extend(digits.filter_map(|digit| char::from_digit(digit.into(), 16)));
-    text
 }
 
 /// An unpredictable number.

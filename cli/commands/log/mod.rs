@@ -9,6 +9,7 @@ mod tests;
 
 use std::path::PathBuf;
 
+use nexus_kernel::util::date;
 use clap::builder::PossibleValuesParser;
 use clap::{ArgGroup, Args};
 use nexus::config::input;
@@ -204,7 +205,7 @@ fn parse_since(text: &str, now_sec: i64) -> CodedResult<i64> {
         return Ok(now_sec
             .saturating_sub_unsigned(input::duration_with_unit(text).or_code(ErrorCode::InvalidInput)?.as_secs()));
     }
-    chrono::DateTime::parse_from_rfc3339(text).map(|time| time.timestamp()).map_err(|_| {
+    date::parse(text).map(|time| time.sec).ok_or_else(|| {
         error!(
             InvalidInput,
             "invalid time {}: expected a date, time and offset, such as 2026-01-31T09:00:00Z",

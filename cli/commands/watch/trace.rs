@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use chrono::DateTime;
 use clap::Args;
 use nexus::config::input;
 use nexus_control::{Reply, Request, TracedRequest, calls};
@@ -68,7 +67,7 @@ pub fn run(args: &TraceArgs) -> CommandResult {
 
 fn line(request: &TracedRequest) -> String {
     let TracedRequest { process, pid, agent, operation, path, .. } = request;
-    let time = DateTime::from_timestamp_micros(request.time_us).unwrap_or_default().format("%H:%M:%S%.6f");
+    let time = jiff::Timestamp::from_microsecond(request.time_us).unwrap_or_default().strftime("%H:%M:%S%.6f");
     let to = request.to.as_ref().map(|to| format!(" -> {to}")).unwrap_or_default();
     let offset = request.offset.map(|offset| format!(" at {offset}")).unwrap_or_default();
     let result = match (&request.error, request.offset) {

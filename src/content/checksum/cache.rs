@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use hashlink::LruCache;
 use nexus_kernel::{BlobId, Result};
 use parking_lot::Mutex;
 
@@ -12,15 +13,19 @@ const MAX_BLOBS: usize = 256;
 /// Maximum total size. An 8 MiB blob with 4 KiB frames takes 8 KiB.
 const MAX_BYTES: usize = 2 << 20;
 
-/// A small LRU cache, with the most recently used entry last.
-#[derive(Default)]
+/// A small LRU cache.
 pub struct ChecksumCache(Mutex<State>);
 
-#[derive(Default)]
 struct State {
-    sums: Vec<Arc<FrameChecksums>>,
+    sums: LruCache<BlobId, Arc<FrameChecksums>>,
     /// Incremented on every removal, so that a value read before a removal is not cached after it.
     removals: u64,
+}
+
+impl Default for ChecksumCache {
+    fn default() -> Self {
+        Self(Mutex::new(State { sums: LruCache::new(MAX_BLOBS), removals: 0 }))
+    }
 }
 
 impl ChecksumCache {
@@ -28,20 +33,20 @@ impl ChecksumCache {
     pub fn get(&self, blob: BlobId, read: impl FnOnce() -> Result<FrameChecksums>) -> Result<Arc<FrameChecksums>> {
         let removals = {
             let mut state = self.0.lock();
-            if let Some(at) = state.sums.iter().position(|sums| sums.id == blob) {
-                let sums = state.sums.remove(at);
-                state.sums.push(Arc::clone(&sums));
-                return Ok(sums);
+            if let Some(sums) = state.sums.get(&blob) {
+                return Ok(Arc::clone(sums));
             }
             state.removals
         };
         let sums = Arc::new(read()?);
         let mut state = self.0.lock();
-        if state.removals == removals && state.sums.iter().all(|known| known.id != blob) {
-            state.sums.push(Arc::clone(&sums));
-            let mut bytes: usize = state.sums.iter().map(|sums| sums.memory_bytes()).sum();
-            while bytes > MAX_BYTES || state.sums.len() > MAX_BLOBS {
-                bytes -= state.sums.remove(0).memory_bytes();
+        if state.removals == removals {
+            state.sums.insert(blob, Arc::clone(&sums));
+            let mut bytes: usize = state.sums.iter().map(|(_, sums)| sums.memory_bytes()).sum();
+            while bytes > MAX_BYTES
+                && let Some((_, evicted)) = state.sums.remove_lru()
+            {
+                bytes -= evicted.memory_bytes();
             }
         }
         Ok(sums)
@@ -51,7 +56,7 @@ impl ChecksumCache {
     pub fn remove(&self, blob: BlobId) {
         let mut state = self.0.lock();
         state.removals += 1;
-        state.sums.retain(|sums| sums.id != blob);
+        state.sums.remove(&blob);
     }
 }
 
@@ -85,7 +90,7 @@ mod tests {
         let large = 4096 * (MAX_BYTES as u64 / 4 + 1);
         let frames = vec![0; (large / 4096) as usize];
         known.get(BlobId(7), || Ok(FrameChecksums::from_frames(BlobId(7), large, 4096, frames))).unwrap();
-        assert!(known.0.lock().sums.iter().map(|sums| sums.memory_bytes()).sum::<usize>() <= MAX_BYTES);
+        assert!(known.0.lock().sums.iter().map(|(_, sums)| sums.memory_bytes()).sum::<usize>() <= MAX_BYTES);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use chrono::DateTime;
+use nexus_kernel::util::date;
 use nexus_kernel::command::{AttrChange, HistoryOp, Patch, RecordChange};
 use nexus_kernel::model::FileKind;
 use nexus_kernel::query::scan;
@@ -185,6 +185,5 @@ pub fn carry_open_orphans(upload: &Upload) -> Result<()> {
 /// Returns what the names of conflict copies contain: the member and the date.
 fn label(member: &str, now: Timestamp) -> String {
     let safe = member.chars().map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' });
-    let time = DateTime::from_timestamp(now.sec, 0).unwrap_or_default();
-    format!("{}-{}", safe.take(MAX_LABEL_BYTES).collect::<String>(), time.format("%Y-%m-%d"))
+    format!("{}-{}", safe.take(MAX_LABEL_BYTES).collect::<String>(), date::format(now.sec, "%Y-%m-%d"))
 }

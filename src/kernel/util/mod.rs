@@ -4,6 +4,7 @@ pub mod atomic_file;
 pub mod block_on;
 pub mod checksum;
 pub mod cold;
+pub mod date;
 pub mod directory_paths;
 pub mod failpoint;
 pub mod fetch_plan;

@@ -13,19 +13,12 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 /// Decodes a text file: UTF-8, or UTF-16 with a byte order mark, as Windows tools write it. The mark is
 /// removed. The error is the number of the first line that is not valid, from 1.
 pub fn decode(bytes: &[u8]) -> Result<String, usize> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks();
-        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
-        String::from_utf16(&units).ok().filter(|_| rest.is_empty()).ok_or(1)
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ => match std::str::from_utf8(bytes) {
-            Ok(text) => Ok(text.trim_start_matches('\u{feff}').to_owned()),
-            Err(error) => Err(1 + bytes.iter().take(error.valid_up_to()).filter(|byte| **byte == b'\n').count()),
-        },
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    if has_errors {
+        let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+        return Err(1 + valid.matches('\n').count());
     }
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 /// Reads and [decodes](decode) a file with a key, a token or certificates.

@@ -10,7 +10,6 @@ pub mod tuples;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use chrono::{DateTime, SecondsFormat};
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 use nexus_rebac::{Condition, Model, Object, Tuple, User};
 use parking_lot::Mutex;
@@ -47,7 +46,7 @@ fn relation_of(action: Action) -> &'static str {
 
 /// The parameters that every condition gets.
 fn base_context(clock: WallClock<'_>) -> nexus_rebac::Context {
-    let now = DateTime::from_timestamp_nanos(clock.now_ns()).to_rfc3339_opts(SecondsFormat::AutoSi, true);
+    let now = jiff::Timestamp::from_nanosecond(clock.now_ns().into()).unwrap_or_default().to_string();
     nexus_rebac::Context::from_iter([("current_time".to_owned(), now.into())])
 }
 

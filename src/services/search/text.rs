@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use encoding_rs::UTF_8;
 use unicode_normalization::UnicodeNormalization;
 use unicode_normalization::char::is_combining_mark;
 
@@ -13,19 +14,21 @@ const MAX_WORD_CHARS: usize = 40;
 /// Decodes UTF-8, or UTF-16 with a byte order mark. Bytes that are not UTF-8 are taken as Latin-1. Returns `None` for a
 /// binary file, which is one with a NUL.
 pub fn decode(bytes: &[u8]) -> Option<String> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => rest.utf8_chunks().fold(String::new(), |mut text, chunk| {
-            text.push_str(chunk.valid());
-            text.extend(chunk.invalid().iter().copied().map(char::from));
-            text
-        }),
+    let text = match UTF_8.decode(bytes) {
+        (_, encoding, true) if encoding == UTF_8 => with_latin1(bytes),
+        (text, ..) => text.into_owned(),
     };
     (!text.contains('\0')).then(|| text.replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+/// Decodes what is valid as UTF-8 and the rest as Latin-1, since a file such as a log may have both.
+fn with_latin1(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes).utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().copied().map(char::from));
+    }
+    text
 }
 
 /// A piece of a file.
@@ -138,6 +141,7 @@ mod tests {
         for bytes in ["\u{feff}café\r\nb".as_bytes(), b"caf\xe9\rb", &little, &big] {
             assert_eq!(decode(bytes).as_deref(), Some("café\nb"));
         }
+        assert_eq!(decode(b"\xef\xbb\xbf\xe9 \xc3\xa9").as_deref(), Some("é é"));
         assert_eq!(decode(b"\x7fELF\0"), None);
     }
 

@@ -54,7 +54,7 @@ impl Blob<'_> {
             hash.update(bytes);
             Ok(())
         })?;
-        Ok(hash.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+        Ok(hex::encode(hash.finish()))
     }
 
     fn write_literal(self, out: &mut dyn Write) -> Result<()> {

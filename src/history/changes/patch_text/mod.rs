@@ -355,15 +355,5 @@ fn write_lines(out: &mut dyn Write, marker: &[u8], lines: Option<&[&[u8]]>) -> i
 
 /// Returns a path as git writes it: in quotes and with C escapes, unless it is plain ASCII.
 pub fn quote(prefix: &str, path: &[u8]) -> String {
-    let mut escaped = String::from(prefix);
-    for byte in path {
-        match byte {
-            b'"' | b'\\' => escaped.extend(['\\', char::from(*byte)]),
-            b'\t' => escaped.push_str("\\t"),
-            b'\n' => escaped.push_str("\\n"),
-            b' '..=b'~' => escaped.push(char::from(*byte)),
-            _ => escaped.push_str(&format!("\\{byte:03o}")),
-        }
-    }
-    if escaped.len() == prefix.len() + path.len() { escaped } else { format!("\"{escaped}\"") }
+    gix_quote::ansi_c::quote([prefix.as_bytes(), path].concat().as_slice().into()).to_string()
 }

@@ -96,7 +96,7 @@ impl IndexEntry {
     /// that is not checked out or not added yet, need none.
     pub fn needed_object(&self) -> Option<String> {
         let is_submodule = self.stat.get(MODE_FIELD) == Some(&0o160_000u32.to_be_bytes());
-        (!is_submodule && self.extended_flags == 0).then(|| self.id.iter().map(|byte| format!("{byte:02x}")).collect())
+        (!is_submodule && self.extended_flags == 0).then(|| hex::encode(&self.id))
     }
 }
 

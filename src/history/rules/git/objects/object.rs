@@ -79,10 +79,8 @@ impl ObjectId {
         Some(ObjectId { bytes, hash })
     }
 
-    pub fn from_hex(hash: HashKind, hex: &[u8]) -> Option<ObjectId> {
-        let digit = |byte: &u8| char::from(*byte).to_digit(16);
-        let raw = hex.chunks(2).map(|pair| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok());
-        ObjectId::from_bytes(hash, &raw.collect::<Option<Vec<_>>>()?)
+    pub fn from_hex(hash: HashKind, digits: &[u8]) -> Option<ObjectId> {
+        ObjectId::from_bytes(hash, &hex::decode(digits).ok()?)
     }
 
     pub fn from_hasher(hash: HashKind, hasher: digest::Context) -> ObjectId {
@@ -98,7 +96,7 @@ impl ObjectId {
 
 impl fmt::Display for ObjectId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.as_bytes().iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.as_bytes()))
     }
 }
 
