@@ -1,10 +1,10 @@
 //! The values of the flags that select a backup, and that say how long backups are kept.
 
-use nexus_kernel::util::date;
 use jiff::tz::TimeZone;
 use nexus::backup::{BackupChoice, KeepTier};
 use nexus::config::input;
 use nexus_errors::{CodedResult, error};
+use nexus_kernel::util::date;
 use nexus_kernel::util::text::printable;
 
 use crate::output::duration;

@@ -1,8 +1,8 @@
 //! The text forms of the values in replies, for the command line and the dashboard.
 
-use nexus_kernel::util::date;
 use nexus::config::ByteSize;
 use nexus_kernel::Timestamp;
+use nexus_kernel::util::date;
 use nexus_kernel::util::text::printable;
 
 use crate::RawPath;

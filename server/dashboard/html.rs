@@ -2,8 +2,8 @@
 
 use std::ffi::OsStr;
 
-use chrono::{DateTime, SecondsFormat};
 use maud::{Html, Output, ToHtml, html};
+use nexus_kernel::util::date;
 use nexus_kernel::util::text::{Printable, printable};
 
 /// The most rows of a table.
@@ -67,7 +67,7 @@ pub fn note(tone: Tone, message: &str) -> Html {
 
 /// A time in seconds since 1970. The script converts it to the browser's time zone.
 pub fn time(sec: i64) -> Html {
-    let utc = DateTime::from_timestamp(sec, 0).unwrap_or_default().to_rfc3339_opts(SecondsFormat::Secs, true);
+    let utc = date::rfc3339(sec);
     html! { time datetime=(utc) { (utc) } }
 }
 

@@ -1,6 +1,7 @@
 //! Renders a patch as one table for each file, with line numbers.
 
 use maud::{Html, html};
+use nexus_kernel::util::text::Printable;
 
 use super::html::{Tone, line, note};
 
@@ -47,20 +48,12 @@ fn file(names: &str, lines: &[String]) -> Html {
     }
 }
 
-/// Undoes git's quoting of a name, except for the escapes of tabs and newlines.
+/// Undoes git's quoting of a name. Control characters stay escaped.
 fn unquote(name: &str) -> String {
-    let mut rest = name.strip_prefix('"').and_then(|name| name.strip_suffix('"')).unwrap_or(name).as_bytes();
-    let mut bytes = Vec::new();
-    loop {
-        let (byte, tail) = match rest {
-            [b'\\', high @ b'0'..=b'3', middle, low, tail @ ..] => {
-                ((high & 3) << 6 | (middle & 7) << 3 | low & 7, tail)
-            }
-            [b'\\', byte @ (b'\\' | b'"'), tail @ ..] | [byte, tail @ ..] => (*byte, tail),
-            [] => return line(&bytes),
-        };
-        bytes.push(byte);
-        rest = tail;
+    match gix_quote::ansi_c::undo(name.into()) {
+        Ok((bytes, _)) => Printable(&bytes).to_string(),
+        // The patch was cut in this name.
+        Err(_) => name.to_owned(),
     }
 }
 
@@ -78,4 +71,18 @@ fn row(line: &str, (old, new): &mut (u64, u64)) -> Html {
         _ => ("meta", String::new(), String::new()),
     };
     html! { tr.(class) { td { (old) } td { (new) } td { (line) } } }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_shown_without_the_quoting_of_git() {
+        for (quoted, shown) in
+            [("a b", "a b"), (r#""caf\303\251 \"a\\b\"""#, r#"café "a\b""#), (r#""\t\r\377""#, r"\t\r\xff")]
+        {
+            assert_eq!(unquote(quoted), shown);
+        }
+    }
 }

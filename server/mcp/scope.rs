@@ -7,11 +7,17 @@ use std::path::{Component, Path, PathBuf};
 
 use nexus::Fs;
 use nexus_errors::{CodedResult, Context, error};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 use crate::failure::failure;
 
 /// The longest path that a client may send, as on Linux.
 const MAX_PATH_BYTES: usize = 4096;
+/// What is escaped in the path of a URI.
+#[rustfmt::skip]
+const ESCAPED_IN_URIS: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'!').remove(b'$').remove(b'&').remove(b'\'').remove(b'(')
+    .remove(b')').remove(b'*').remove(b'+').remove(b',').remove(b';').remove(b'=').remove(b':').remove(b'@');
 
 /// A view, and its allowed directories.
 #[derive(Clone)]
@@ -143,24 +149,13 @@ fn normalize(path: &Path) -> PathBuf {
 /// The path of a `file:` URI on this host.
 pub fn path_of_uri(uri: &str) -> Option<PathBuf> {
     let rest = uri.strip_prefix("file://")?;
-    let mut parts =
-        Some(rest.strip_prefix("localhost").unwrap_or(rest)).filter(|path| path.starts_with('/'))?.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, plain) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend(plain.as_bytes());
-    }
-    Some(OsString::from_vec(bytes).into())
+    let path = rest.strip_prefix("localhost").unwrap_or(rest);
+    path.starts_with('/').then(|| OsString::from_vec(percent_decode_str(path).collect()).into())
 }
 
 /// The `file:` URI of an absolute path.
 pub fn uri_of_path(path: &Path) -> String {
-    let encode = |byte: &u8| match byte.is_ascii_alphanumeric() || b"/-._!$&'()*+,;=:@".contains(byte) {
-        true => char::from(*byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    format!("file://{}", path.as_os_str().as_encoded_bytes().iter().map(encode).collect::<String>())
+    format!("file://{}", percent_encode(path.as_os_str().as_encoded_bytes(), ESCAPED_IN_URIS))
 }
 
 /// What is served of a view.

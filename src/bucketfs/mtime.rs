@@ -49,11 +49,11 @@ impl State {
             };
             self.request(|bucket| match &inode.found {
                 Target::Dir => match bucket.marker_properties(&key) {
-                    Err(Error::NotFound) => bucket.make_marker_with(&key, &timed(Properties::default())).map(drop),
-                    marker => bucket.make_marker_with(&key, &timed(marker?)).map(drop),
+                    Err(Error::NotFound) => bucket.make_marker(&key, &timed(Properties::default())).map(drop),
+                    marker => bucket.make_marker(&key, &timed(marker?)).map(drop),
                 },
                 Target::File(object) if !bucket.copies(object.size) => Err(Error::NotSupported),
-                Target::File(_) => bucket.copy_with(&key, &key, &timed(bucket.properties(&key)?)),
+                Target::File(_) => bucket.copy_content(&key, &key, &timed(bucket.properties(&key)?)),
             })?;
             self.client.cache.lock().changed(&key);
         }

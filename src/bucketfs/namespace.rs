@@ -89,7 +89,7 @@ impl State {
         if self.resolve(&key)?.is_some() {
             return Err(Error::Exists);
         }
-        if !self.request(|bucket| bucket.make_marker(&key))? {
+        if !self.request(|bucket| bucket.make_marker(&key, &Properties::default()))? {
             // Without a marker object this is the only record of the directory, so the limit does not apply.
             self.remembered_dirs.lock().insert(key.clone());
         }
@@ -216,7 +216,7 @@ impl State {
             None | Some(Err(Error::NotFound | Error::AccessDenied)) => named,
             Some(target) => target?,
         };
-        self.request(|bucket| bucket.copy_with(from, to, &own.saved_over(from, target)))?;
+        self.request(|bucket| bucket.copy_content(from, to, &own.saved_over(from, target)))?;
         self.after_copy();
         Ok(())
     }
@@ -280,7 +280,7 @@ impl State {
                 Err(Error::NotFound) if object.size == 0 => {
                     markers.lock().insert(object.key.clone());
                     self.remember_dir(&renamed(&object.key));
-                    self.request(|bucket| bucket.make_marker(&renamed(&object.key))).map(drop)
+                    self.request(|bucket| bucket.make_marker(&renamed(&object.key), &Properties::default())).map(drop)
                 }
                 copied => copied,
             })?;
@@ -289,7 +289,7 @@ impl State {
         if !is_settled {
             return Err(Error::Stale);
         }
-        self.request(|bucket| bucket.make_marker(to))?;
+        self.request(|bucket| bucket.make_marker(to, &Properties::default()))?;
         self.renamed(from, to)?;
         {
             let mut remembered_dirs = self.remembered_dirs.lock();

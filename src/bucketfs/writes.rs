@@ -178,7 +178,7 @@ impl State {
         // A time that another tool has stored must not outlive the content that it describes.
         properties.mtime =
             (self.config.keep_mtime || properties.mtime.is_some()).then_some((modified.sec, modified.nsec));
-        let etag = self.request(|bucket| bucket.put_with(&key, &file, size, &properties, is_wanted));
+        let etag = self.request(|bucket| bucket.put(&key, &file, size, &properties, is_wanted));
         self.client.cache.lock().changed(&key);
         let found = Target::File(ObjectInfo { key, size, modified: (modified.sec, modified.nsec), etag: etag? });
         let mut staged = shared.lock();

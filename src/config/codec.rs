@@ -203,7 +203,7 @@ impl Codec {
 }
 
 fn fingerprint(ring: &KeyRing) -> String {
-    ring.names_id().unwrap_or_default().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(ring.names_id().unwrap_or_default())
 }
 
 /// Parses a compression: `none`, `lz4`, `zstd` or `zstd:LEVEL`.

@@ -5,11 +5,11 @@
 use std::cmp::Reverse;
 use std::fs;
 
-use nexus_kernel::util::date;
 use nexus_kernel::BranchId;
 use nexus_kernel::command::HistoryOp;
 use nexus_kernel::model::Branch;
 use nexus_kernel::util::cold::ColdSort;
+use nexus_kernel::util::date;
 
 use crate::branch_notes::{NOTES_DIR, Notes, USED, expiry, read_time};
 use crate::clients::note::write_note;

@@ -2,9 +2,9 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-use nexus_kernel::util::date;
 use nexus_errors::error;
 use nexus_kernel::Timestamp;
+use nexus_kernel::util::date;
 
 use super::catalog::Catalog;
 pub(super) use super::catalog::subject;

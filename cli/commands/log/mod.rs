@@ -9,7 +9,6 @@ mod tests;
 
 use std::path::PathBuf;
 
-use nexus_kernel::util::date;
 use clap::builder::PossibleValuesParser;
 use clap::{ArgGroup, Args};
 use nexus::config::input;
@@ -18,6 +17,7 @@ use nexus_client::lookup::absolute;
 use nexus_client::values::{agent_name, ttl};
 use nexus_control::calls;
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
+use nexus_kernel::util::date;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{Event, LogFilter};
 use read::Reader;

@@ -9,6 +9,7 @@ use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
 use base64::Engine;
+use percent_encoding::percent_decode_str;
 
 use self::http::Head;
 use crate::error::Refusal;
@@ -145,8 +146,10 @@ impl Proxy {
         };
         let (login, location) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        let credentials =
-            (!login.is_empty()).then(|| Credentials { user: percent_decode(user), password: percent_decode(password) });
+        let credentials = (!login.is_empty()).then(|| Credentials {
+            user: percent_decode_str(user).collect(),
+            password: percent_decode_str(password).collect(),
+        });
         let default_port = if protocol == Protocol::Http { 80 } else { 1080 };
         Some(Self { endpoint: Endpoint::parse(location.split('/').next()?, default_port)?, protocol, credentials })
     }
@@ -181,18 +184,6 @@ impl Proxy {
         }
         Ok(Tunnel::Open)
     }
-}
-
-pub(crate) fn percent_decode(text: &str) -> Vec<u8> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        match part.split_at_checked(2).map(|(digits, rest)| (u8::from_str_radix(digits, 16), rest)) {
-            Some((Ok(byte), rest)) => bytes.extend([byte].into_iter().chain(rest.bytes())),
-            _ => bytes.extend(std::iter::once(b'%').chain(part.bytes())),
-        }
-    }
-    bytes
 }
 
 #[cfg(test)]

@@ -6,10 +6,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::HeaderName;
 use hyper::http::request::Parts;
+use percent_encoding::percent_decode_str;
 
 use super::denial::Denial;
 use super::settings::Secret;
-use crate::proxy::percent_decode;
 
 /// How the names of headers and parameters with a credential end, without punctuation.
 const CREDENTIAL_NAMES: [&str; 15] = [
@@ -135,7 +135,7 @@ fn ends_with_any(name: &str, endings: &[&str]) -> bool {
 
 /// A part of a URL as a lenient server reads it: without escapes, and in lower case.
 pub(super) fn decoded(text: &str) -> String {
-    String::from_utf8_lossy(&percent_decode(text)).to_ascii_lowercase()
+    percent_decode_str(text).decode_utf8_lossy().to_ascii_lowercase()
 }
 
 pub(super) fn parameter_names(request: &Parts) -> impl Iterator<Item = String> {

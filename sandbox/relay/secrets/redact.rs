@@ -5,6 +5,10 @@ use std::collections::BTreeSet;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use memchr::memmem::Finder;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+/// All but the unreserved characters of a URL.
+const ESCAPED_IN_URLS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 #[derive(Default)]
 pub(super) struct Redactor {
@@ -46,14 +50,7 @@ impl Redactor {
 /// A value as servers quote it: as it is, in JSON, in a URL, and at any position of a text in Base64.
 fn forms(value: &str) -> Vec<String> {
     let in_json = value.replace('\\', "\\\\").replace('"', "\\\"");
-    let mut in_url = String::new();
-    for byte in value.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            in_url.push(byte.into());
-        } else {
-            in_url += &format!("%{byte:02X}");
-        }
-    }
+    let in_url = utf8_percent_encode(value, ESCAPED_IN_URLS).to_string();
     let mut forms = vec![value.to_owned(), in_json.replace('/', "\\/"), in_json, in_url.replace("%2F", "/"), in_url];
     for offset in 0..3_usize {
         let shifted = " ".repeat(offset) + value;

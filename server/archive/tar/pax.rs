@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use nexus_kernel::Timestamp;
 use nexus_kernel::model::{XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT};
+use percent_encoding::percent_decode;
 
 use super::invalid;
 
@@ -64,7 +65,8 @@ pub fn parse_time(text: &[u8]) -> io::Result<Timestamp> {
     })
 }
 
-/// Escapes the name of an extended attribute for use in a keyword.
+/// Escapes the name of an extended attribute for use in a keyword. GNU tar would not decode more than these two
+/// characters, and a general encoder also escapes all that is not ASCII.
 pub fn escape(name: &[u8]) -> Vec<u8> {
     let escaped = name.iter().flat_map(|byte| match byte {
         b'%' => b"%25".as_slice(),
@@ -74,17 +76,16 @@ pub fn escape(name: &[u8]) -> Vec<u8> {
     escaped.copied().collect()
 }
 
-/// Decodes the sequences `%XX` that stand for a byte for which `is_escaped` holds.
-pub fn unescape(mut text: &[u8], is_escaped: fn(u8) -> bool) -> Vec<u8> {
+/// Reverses [`escape`]. As in GNU tar, every other `%XX` stands for itself.
+pub fn unescape(keyword: &[u8]) -> Vec<u8> {
     let mut name = Vec::new();
-    while let Some((first, rest)) = text.split_first() {
-        let decode = |(digits, after): (&[u8; 2], _)| {
-            let byte = u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?;
-            (*first == b'%' && is_escaped(byte)).then_some((byte, after))
-        };
-        let (byte, after) = rest.split_first_chunk().and_then(decode).unwrap_or((*first, rest));
-        name.push(byte);
-        text = after;
+    for part in keyword.chunk_by(|_, next| *next != b'%') {
+        match part.split_at_checked(3) {
+            Some((code @ (b"%25" | b"%3D" | b"%3d"), rest)) => {
+                name.extend(percent_decode(code).chain(rest.iter().copied()))
+            }
+            _ => name.extend(part),
+        }
     }
     name
 }
@@ -102,6 +103,12 @@ mod tests {
             assert_eq!(pop(&mut rest).unwrap(), (b"k".as_slice(), value.as_slice()));
             assert!(rest.is_empty());
         }
+    }
+
+    #[test]
+    fn names_of_attributes_are_escaped_as_by_gnu_tar() {
+        assert_eq!(escape(b"user.\xe9=%3D"), b"user.\xe9%3D%253D");
+        assert_eq!(unescape(b"user.\xe9%3D%253D%20%"), b"user.\xe9=%3D%20%");
     }
 
     #[test]

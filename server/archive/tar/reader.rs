@@ -66,11 +66,11 @@ impl Extensions {
         while records.first().is_some_and(|byte| *byte != 0) {
             let (key, value) = pax::pop(&mut records)?;
             if let Some(name) = key.strip_prefix(pax::XATTR_PREFIX) {
-                self.xattrs.insert(pax::unescape(name, |byte| matches!(byte, b'%' | b'=')), value.to_vec());
+                self.xattrs.insert(pax::unescape(name), value.to_vec());
             } else if let Some(name) = key.strip_prefix(b"LIBARCHIVE.xattr.") {
                 let unpadded = value.split(|byte| *byte == b'=').next().unwrap_or_default();
                 let value = STANDARD_NO_PAD.decode(unpadded).map_err(|_| invalid("an attribute is not base64"))?;
-                self.libarchive_xattrs.insert(pax::unescape(name, |_| true), value);
+                self.libarchive_xattrs.insert(percent_encoding::percent_decode(name).collect(), value);
             } else if !value.is_empty() {
                 self.set(key, value)?;
             }

@@ -53,8 +53,3 @@ pub fn require_regular(metadata: &nexus::Metadata) -> io::Result<()> {
         _ => Err(io::Error::other("EINVAL: not a regular file")),
     }
 }
-
-/// A time in seconds since the Unix epoch.
-pub fn utc(sec: i64) -> chrono::DateTime<chrono::Utc> {
-    chrono::DateTime::from_timestamp(sec, 0).unwrap_or_default()
-}

@@ -1,13 +1,12 @@
 //! The tools for snapshots and the audit log.
 
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
-use chrono::{DateTime, Utc};
+use nexus::kernel::util::date;
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use serde_json::json;
 
-use super::call::{Answer, Call, MAX_RESULT_BYTES, utc};
+use super::call::{Answer, Call, MAX_RESULT_BYTES};
 use crate::control::Snapshot;
 
 const DEFAULT_EVENTS: usize = 100;
@@ -16,7 +15,7 @@ const MAX_EVENTS: usize = 1000;
 const MAX_PAGES: usize = 100;
 
 pub(super) fn snapshot(call: &Call<'_>) -> CodedResult<Answer> {
-    let now = || DateTime::<Utc>::from(SystemTime::now()).format("%FT%H-%M-%S%.3fZ").to_string();
+    let now = || jiff::Timestamp::now().strftime("%FT%H-%M-%S%.3fZ").to_string();
     let dir = call.path()?;
     let name = call.get::<Option<String>>("name")?.unwrap_or_else(now);
     call.control.create_snapshot(&dir, &name).or_code(ErrorCode::Unknown)?;
@@ -24,7 +23,7 @@ pub(super) fn snapshot(call: &Call<'_>) -> CodedResult<Answer> {
 }
 
 pub(super) fn list(call: &Call<'_>) -> CodedResult<Answer> {
-    let line = |one: &Snapshot| format!("{}\t{}\t{}", one.name, time(one.created_sec), one.dir.display());
+    let line = |one: &Snapshot| format!("{}\t{}\t{}", one.name, date::rfc3339(one.created_sec), one.dir.display());
     Ok(text_or(allowed(call)?.iter().map(line).collect::<Vec<_>>().join("\n"), "No snapshots"))
 }
 
@@ -69,7 +68,7 @@ pub(super) fn log(call: &Call<'_>) -> CodedResult<Answer> {
                 }
                 let [path, target] = ends.map(|path| path.map(Path::to_string_lossy));
                 let line = json!({
-                    "seq": event.seq, "time": time(event.time_sec), "principal": event.principal,
+                    "seq": event.seq, "time": date::rfc3339(event.time_sec), "principal": event.principal,
                     "operation": event.operation, "path": path, "target": target, "detail": event.detail,
                 });
                 lines.push(line.to_string());
@@ -122,10 +121,6 @@ fn part(call: &Call<'_>, snapshot: &Snapshot) -> CodedResult<PathBuf> {
             snapshot.dir.display()
         )),
     }
-}
-
-fn time(sec: i64) -> String {
-    utc(sec).format("%FT%TZ").to_string()
 }
 
 fn text_or(text: String, if_empty: &str) -> Answer {

@@ -5,11 +5,12 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use nexus::kernel::util::date;
 use nexus::{File, Fs};
 use nexus_errors::{CodedResult, error};
 use serde_json::json;
 
-use super::call::{Answer, Call, MAX_RESULT_BYTES, require_regular, utc};
+use super::call::{Answer, Call, MAX_RESULT_BYTES, require_regular};
 use crate::failure::failure;
 use crate::scope::uri_of_path;
 
@@ -76,7 +77,7 @@ pub(super) fn info(call: &Call<'_>) -> CodedResult<Answer> {
             Ok(after) => after.as_secs() as i64,
             Err(before) => (before.duration().as_secs() as i64).saturating_neg(),
         };
-        utc(sec).format("%a %b %d %Y %T GMT+0000 (Coordinated Universal Time)")
+        date::format(sec, "%a %b %d %Y %T GMT+0000 (Coordinated Universal Time)")
     };
     Ok(Answer::Text(format!(
         "size: {}\ncreated: {}\nmodified: {}\naccessed: {}\nisDirectory: {}\nisFile: {}\npermissions: {:03o}",

@@ -5,7 +5,7 @@ mod properties;
 
 use std::time::{Duration, Instant};
 
-use nexus_drivers::object_store::{Bucket, ObjectPrefetcher, TransferMemory};
+use nexus_drivers::object_store::{Bucket, ObjectPrefetcher, Properties, TransferMemory};
 use nexus_kernel::Error;
 use nexus_kernel::command::RenameMode;
 use nexus_kernel::vfs::{Position, SetAttr};
@@ -91,7 +91,7 @@ fn files_are_written_read_renamed_and_deleted() {
 fn replace_remotely(fs: &State, staging_dir: &std::path::Path, byte: u8, len: u64) {
     let other = staging_dir.join("other");
     std::fs::write(&other, vec![byte; len as usize]).unwrap();
-    fs.client.bucket.put("f", &std::fs::File::open(&other).unwrap(), len, &|| true).unwrap();
+    fs.client.bucket.put("f", &std::fs::File::open(&other).unwrap(), len, &Properties::default(), &|| true).unwrap();
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_rename_keeps_objects_written_concurrently() {
     let store = |key: &'static str, path: std::path::PathBuf| {
         std::fs::write(&path, "newer").unwrap();
         move |bucket: &Bucket| {
-            bucket.put(key, &std::fs::File::open(path).unwrap(), 5, &|| true).unwrap();
+            bucket.put(key, &std::fs::File::open(path).unwrap(), 5, &Properties::default(), &|| true).unwrap();
         }
     };
     *fs.after_copy_hook.lock() = Some(Box::new(store("d/f", staging_dir.path().join("other"))));

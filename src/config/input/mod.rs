@@ -15,6 +15,7 @@ mod url;
 
 pub use address::{DEFAULT_PORT, HostPort, listen_address, peer_address};
 pub use duration::{duration, duration_with_unit, seconds, whole_seconds};
+pub use nexus_kernel::util::text::decode;
 pub use number::count;
 pub use path::{DataPath, data_path, group_id, path, path_from, user_id};
 pub use size::{rate, size};
@@ -51,12 +52,6 @@ pub fn is_none(text: &str) -> bool {
 /// Whether the text asks for no limit.
 pub fn is_unlimited(text: &str) -> bool {
     is_none(text) || matches!(keyword(text).as_str(), "unlimited" | "no_limit" | "no_limits" | "inf" | "infinity")
-}
-
-/// Decodes a text file: UTF-8, or UTF-16 with a byte order mark, as Windows tools write it. The mark is
-/// removed. The error is the number of the first line that is not valid, from 1.
-pub fn decode(bytes: &[u8]) -> Result<String, usize> {
-    nexus_kernel::util::text::decode(bytes)
 }
 
 /// Removes an ASCII suffix, whatever its case.

@@ -15,10 +15,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nexus_kernel::util::date;
 use nexus_kernel::command::{AttrChange, HistoryOp, Patch, RecordChange};
 use nexus_kernel::model::FileKind;
 use nexus_kernel::query::scan;
+use nexus_kernel::util::date;
 use nexus_kernel::{BranchId, Command, Error, FileId, Ino, ReadSet, Result, SnapshotId, Timestamp, Zone};
 use serde::{Deserialize, Serialize};
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use csv::{ReaderBuilder, StringRecord, Trim};
+
 use super::format;
 use crate::error::{Result, invalid};
 use crate::tuple::{Condition, Tuple};
@@ -15,10 +17,10 @@ pub(super) fn parse(text: &str) -> Result<Vec<(usize, Tuple)>> {
     let separator = text.chars().find(|c| matches!(c, ',' | ';' | '\t')).unwrap_or(',');
     let mut rows =
         rows(text, separator)?.into_iter().filter(|(_, fields)| fields.iter().any(|field| !field.is_empty()));
-    let (line, header) = rows.next().unwrap_or((1, Vec::new()));
+    let (line, header) = rows.next().unwrap_or((1, StringRecord::new()));
     let columns: Vec<String> = header.iter().map(|name| name.to_lowercase()).collect();
     check_header(&columns).map_err(|cause| invalid!("line {line}: {cause}"))?;
-    let parse_row = |(line, fields): (usize, Vec<String>)| match tuple(&columns, &fields) {
+    let parse_row = |(line, fields): (usize, StringRecord)| match tuple(&columns, &fields) {
         Ok(tuple) => Ok((line, tuple)),
         Err(cause) => Err(invalid!("line {line}: {cause}")),
     };
@@ -37,7 +39,7 @@ fn check_header(columns: &[String]) -> Result<()> {
     })
 }
 
-fn tuple(columns: &[String], fields: &[String]) -> Result<Tuple> {
+fn tuple(columns: &[String], fields: &StringRecord) -> Result<Tuple> {
     let mut row = BTreeMap::new();
     for (index, value) in fields.iter().enumerate().filter(|(_, value)| !value.is_empty()) {
         let column = columns.get(index).filter(|name| !name.is_empty());
@@ -61,25 +63,32 @@ fn tuple(columns: &[String], fields: &[String]) -> Result<Tuple> {
 }
 
 /// Splits the text into rows of trimmed fields, each with the number of its first line.
-fn rows(text: &str, separator: char) -> Result<Vec<(usize, Vec<String>)>> {
-    let (mut rows, mut fields, mut field) = (Vec::new(), Vec::new(), String::new());
-    let (mut line, mut first_line, mut is_quoted) = (1, 1, false);
-    let mut chars = text.chars().peekable();
-    while let Some(c) = chars.next() {
-        line += usize::from(c == '\n');
-        if is_quoted {
-            is_quoted = c != '"' || chars.next_if_eq(&'"').is_some();
-            field.extend(is_quoted.then_some(c));
-        } else if c == '"' && field.trim_end().is_empty() {
-            is_quoted = true;
-        } else if c == separator || c == '\n' {
-            fields.push(std::mem::take(&mut field).trim().to_owned());
-            if c == '\n' {
-                rows.push((std::mem::replace(&mut first_line, line), std::mem::take(&mut fields)));
-            }
-        } else {
-            field.push(c);
+fn rows(text: &str, separator: char) -> Result<Vec<(usize, StringRecord)>> {
+    // The reader reports no missing quote, but then the empty row that is added here becomes part of a field.
+    let input = format!("{}{separator}", without_space_before_quotes(text, separator));
+    let mut reader = ReaderBuilder::new();
+    reader.delimiter(separator as u8).has_headers(false).flexible(true).trim(Trim::All);
+    let mut rows = Vec::new();
+    for row in reader.from_reader(input.as_bytes()).into_records() {
+        let row = row.map_err(|error| invalid!("{error}"))?;
+        // A row's position is that of the empty lines before it.
+        let (line, start) = row.position().map_or((1, 0), |at| (at.line() as usize, at.byte() as usize));
+        rows.push((line + input.bytes().skip(start).take_while(|byte| *byte == b'\n').count(), row));
+    }
+    match rows.pop() {
+        Some((line, _)) if line <= text.lines().count() => Err(invalid!("line {line}: a field has no closing quote")),
+        _ => Ok(rows),
+    }
+}
+
+/// People align columns, but in CSV a quote opens a field only directly after the separator.
+fn without_space_before_quotes(text: &str, separator: char) -> String {
+    let mut parts: Vec<&str> = text.split('"').collect();
+    for unquoted in parts.iter_mut().step_by(2) {
+        let trimmed = unquoted.trim_end_matches(|c: char| c.is_whitespace() && c != separator && c != '\n');
+        if trimmed.is_empty() || trimmed.ends_with([separator, '\n']) {
+            *unquoted = trimmed;
         }
     }
-    if is_quoted { Err(invalid!("line {first_line}: a field has no closing quote")) } else { Ok(rows) }
+    parts.join("\"")
 }

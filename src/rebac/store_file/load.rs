@@ -5,6 +5,8 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use encoding_rs::UTF_8;
+
 use super::format::{Store, TupleEntry};
 use super::{csv, expansion};
 use crate::error::{Error, Result, invalid, printable};
@@ -29,7 +31,13 @@ impl TextFile {
         if read.map_err(|error| file.error(format!("cannot read the file: {error}")))? as u64 > MAX_FILE_BYTES {
             return Err(file.error(format!("the file is larger than {} MiB", MAX_FILE_BYTES >> 20)));
         }
-        let text = decode(&bytes).map_err(|cause| file.error(cause))?;
+        // Windows tools write UTF-16 with a byte order mark.
+        let (text, encoding, has_errors) = UTF_8.decode(&bytes);
+        if has_errors {
+            let line =
+                1 + text.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER).filter(|c| *c == '\n').count();
+            return Err(file.error(format!("line {line} is not valid {}: save the file as UTF-8", encoding.name())));
+        }
         file.text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
         if !file.text.is_empty() && !file.text.ends_with('\n') {
             file.text.push('\n');
@@ -153,21 +161,4 @@ impl TextFile {
 
 fn numbered(key: &str, entries: Option<Vec<TupleEntry>>) -> Vec<(String, Tuple)> {
     entries.into_iter().flatten().enumerate().map(|(index, entry)| (format!("{key}[{index}]"), entry.into())).collect()
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte order mark, which Windows tools write.
-fn decode(bytes: &[u8]) -> Result<String> {
-    let to_unit = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => {
-            return str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-                let line = 1 + bytes.iter().take(error.valid_up_to()).filter(|byte| **byte == b'\n').count();
-                invalid!("line {line} is not valid UTF-8: save the file as UTF-8")
-            });
-        }
-    };
-    let (pairs, rest) = bytes.as_chunks();
-    let text = char::decode_utf16(pairs.iter().copied().map(to_unit)).collect::<std::result::Result<String, _>>();
-    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| invalid!("the file is not valid UTF-16: save it as UTF-8"))
 }

@@ -160,6 +160,7 @@ fn malformed_tuple_files_are_errors_with_a_position() {
         ("user_id", "user", "t.csv: line 1: unknown column \"user\""),
         ("user_id,", "", "line 1: the header has no column \"user_id\""),
         ("user,ann", "user,", "line 3: column \"user_id\" is empty"),
+        ("user,ann", "\n\nuser,", "line 5: column \"user_id\" is empty"),
         ("1,,", "1,,,x", "line 2: \"x\" is in no column of the header"),
         ("}\"", "}", "line 4: a field has no closing quote"),
         (": 2", "", "line 4: column \"condition_context\" is not a JSON object"),

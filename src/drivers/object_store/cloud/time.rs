@@ -16,9 +16,9 @@ pub(super) struct ReplyDate(Arc<OnceLock<i64>>);
 impl ReplyDate {
     pub fn set_from(&self, headers: &http::HeaderMap) {
         if let Some(Ok(text)) = headers.get(http::header::DATE).map(|value| value.to_str())
-            && let Ok(date) = chrono::DateTime::parse_from_rfc2822(text)
+            && let Ok(date) = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text)
         {
-            self.0.get_or_init(|| date.timestamp_millis());
+            self.0.get_or_init(|| date.as_millisecond());
         }
     }
 }

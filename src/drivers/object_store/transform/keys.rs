@@ -151,7 +151,7 @@ fn key_bytes(line: &str) -> Option<[u8; KEY_BYTES]> {
         let digits = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text);
         let is_pairs = digits.split(':').all(|pair| pair.len() == 2);
         let digits = digits.replace(|c: char| c.is_whitespace() || is_pairs && c == ':', "");
-        unhex(&digits).or_else(|| unbase64(text))
+        hex::FromHex::from_hex(digits).ok().or_else(|| unbase64(text))
     };
     line.split_once(':').and_then(|(_, key)| decode(key)).or_else(|| decode(line))
 }
@@ -163,19 +163,6 @@ fn unbase64(text: &str) -> Option<[u8; KEY_BYTES]> {
     }
     let standard = text.trim_end_matches('=').replace('-', "+").replace('_', "/");
     STANDARD_NO_PAD.decode(standard).ok()?.try_into().ok()
-}
-
-fn unhex(text: &str) -> Option<[u8; KEY_BYTES]> {
-    if text.len() != 2 * KEY_BYTES || !text.is_ascii() {
-        return None;
-    }
-    let mut out = [0; KEY_BYTES];
-    for (byte, pair) in out.iter_mut().zip(text.as_bytes().chunks(2)) {
-        let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
-        let [high, low] = pair else { return None };
-        *byte = (digit(high)? << 4) | digit(low)?;
-    }
-    Some(out)
 }
 
 /// AES-256-GCM with the key of one object. Each `number` is a nonce, and must be used for only one message.
@@ -283,8 +270,7 @@ mod tests {
 
         #[test]
         fn hex_and_base64_give_the_same_key(key in any::<[u8; KEY_BYTES]>()) {
-            let hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
-            for text in [hex, STANDARD_NO_PAD.encode(key)] {
+            for text in [hex::encode(key), STANDARD_NO_PAD.encode(key)] {
                 prop_assert_eq!(key_bytes(&format!("name:{text}")), Some(key));
             }
         }

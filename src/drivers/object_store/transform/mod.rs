@@ -151,8 +151,7 @@ impl TransformStore {
 
     /// The suffix added to the inner store's address. It includes the id of the key that encrypts names, if any.
     fn coding(&self) -> String {
-        let hex_id = self.keys.as_ref().and_then(KeyRing::names_id).into_iter().flatten();
-        format!("#coded{}", hex_id.map(|byte| format!("{byte:02x}")).collect::<String>())
+        format!("#coded{}", self.keys.as_ref().and_then(KeyRing::names_id).map(hex::encode).unwrap_or_default())
     }
 
     fn inner_id(&self, id: BlobId) -> BlobId {
@@ -166,7 +165,7 @@ impl TransformStore {
         };
         let key = self.keys.as_ref().and_then(|keys| keys.find(key_id));
         let key = key.ok_or_else(|| {
-            let hex_id: String = key_id.iter().map(|byte| format!("{byte:02x}")).collect();
+            let hex_id = hex::encode(key_id);
             Error::Corrupt(format!("blob {:016x} was encrypted with key {hex_id}, {MISSING_KEY}", id.0))
         })?;
         key.cipher(&footer.salt, id).map(Some).ok_or_else(crypto_error)

@@ -19,9 +19,10 @@ use object_store::client::{
 use object_store::path::Path as Key;
 use object_store::{ClientOptions, ObjectStoreExt};
 use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
 
 use super::Inner;
-use super::prefix::{ALIAS, percent_decode, percent_encode};
+use super::prefix::{ALIAS, percent_encode};
 
 /// The most bytes of a reply that are recorded. Tag sets and copy results are far smaller.
 const MAX_BODY_BYTES: usize = 256 << 10;
@@ -162,7 +163,7 @@ impl HttpService for Amending<HttpClient> {
 
 impl Call {
     fn is_for(&self, request: &HttpRequest) -> bool {
-        percent_decode(request.uri().path()).ends_with(format!("/{}", self.key).as_bytes())
+        percent_decode_str(request.uri().path()).decode_utf8_lossy().ends_with(&format!("/{}", self.key))
     }
 
     async fn amend(&self, request: &mut HttpRequest) -> std::result::Result<(), Failure> {
@@ -230,9 +231,7 @@ impl Signer {
         match self {
             Signer::S3(credentials, region) => {
                 // The body is unchanged, so its hash is reused. It is not hexadecimal if bodies are unsigned.
-                let hex = header("x-amz-content-sha256").unwrap_or_default();
-                let byte = |at: usize| u8::from_str_radix(hex.get(2 * at..2 * at + 2)?, 16).ok();
-                let hash: Option<Vec<u8>> = (0..32).map(byte).collect();
+                let hash = header("x-amz-content-sha256").and_then(|digits| hex::decode(digits).ok());
                 for name in ["authorization", "x-amz-security-token", "x-amz-s3session-token"] {
                     request.headers_mut().remove(name);
                 }

@@ -34,7 +34,7 @@ impl Bucket {
     }
 
     /// Copies an object's content and gives the copy `properties`. The two keys may be the same.
-    pub fn copy_with(&self, from: &str, to: &str, properties: &Properties) -> Result<()> {
+    pub fn copy_content(&self, from: &str, to: &str, properties: &Properties) -> Result<()> {
         let (inner, from, to) = (self.inner.clone(), self.inner.key(from)?, self.inner.key(to)?);
         let (mut blob, mut headers): (Vec<_>, Vec<_>) =
             properties.to_headers(inner.provider).into_iter().partition(|(name, _)| name.starts_with("x-ms-blob-"));

@@ -47,14 +47,9 @@ impl Bucket {
         })
     }
 
-    /// Creates the empty object `<dir>/` that shows an empty directory to others. Returns `false`, and does nothing,
-    /// at providers other than S3.
-    pub fn make_marker(&self, dir: &str) -> Result<bool> {
-        self.make_marker_with(dir, &Properties::default())
-    }
-
-    /// Creates or replaces a directory's marker, with these properties. Returns `false` at providers other than S3.
-    pub fn make_marker_with(&self, dir: &str, properties: &Properties) -> Result<bool> {
+    /// Creates or replaces the empty object `<dir>/` that shows an empty directory to others. Returns `false`, and does
+    /// nothing, at providers other than S3.
+    pub fn make_marker(&self, dir: &str, properties: &Properties) -> Result<bool> {
         let (inner, key) = (self.inner.clone(), self.inner.key(dir)?);
         if inner.provider != Provider::S3 {
             return Ok(false);

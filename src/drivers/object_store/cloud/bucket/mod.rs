@@ -213,12 +213,7 @@ impl Bucket {
 
     /// Atomically stores the first `len` bytes of `file` as an object, and returns its ETag. A multipart upload calls
     /// `is_wanted` before each part, and fails with [`Error::Interrupted`] if it returns `false`.
-    pub fn put(&self, key: &str, file: &File, len: u64, is_wanted: &dyn Fn() -> bool) -> Result<Option<String>> {
-        self.put_with(key, file, len, &Properties::for_key(key), is_wanted)
-    }
-
-    /// Like [`Bucket::put`], but gives the object `properties` instead of those of a new one.
-    pub fn put_with(
+    pub fn put(
         &self,
         key: &str,
         file: &File,
@@ -423,7 +418,7 @@ mod tests {
             work();
             began.elapsed().as_secs_f64()
         };
-        let up = took(&|| drop(bucket.put("a", &file, 2 * RATE, &|| true).unwrap()));
+        let up = took(&|| drop(bucket.put("a", &file, 2 * RATE, &Properties::default(), &|| true).unwrap()));
         let down = took(&|| drop(bucket.read("a", None, 0..RATE).unwrap()));
         assert!(up > 1.2 && down > 0.5, "2 s of sending took {up} s, 1 s of fetching {down} s");
     }
@@ -438,7 +433,7 @@ mod tests {
         file.set_len(len).unwrap();
         std::thread::scope(|scope| {
             let (bucket, file) = (&bucket, &file);
-            let put = |name| move || bucket.put(name, file, len, &|| true).unwrap();
+            let put = |name| move || bucket.put(name, file, len, &Properties::default(), &|| true).unwrap();
             let putting: Vec<_> = ["a", "b", "c", "d"].map(|name| scope.spawn(put(name))).into();
             while !putting.iter().all(|one| one.is_finished()) {
                 assert!(memory.held() <= 2 * PART);
@@ -453,18 +448,18 @@ mod tests {
         let bucket = Bucket::in_memory().unwrap();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"content").unwrap();
-        let etag = bucket.put("a/b", &file, 7, &|| true).unwrap();
+        let etag = bucket.put("a/b", &file, 7, &Properties::default(), &|| true).unwrap();
         assert_eq!(bucket.create("a/b"), Err(Error::Exists));
         assert_eq!(bucket.read("a/b", etag.clone(), 1..4).unwrap(), "ont");
         bucket.copy("a/b", "c").unwrap();
         let page = bucket.page("", true, None, 10).unwrap();
         assert_eq!((page.prefixes, page.objects.len()), (vec!["a".to_owned()], 1));
         assert_eq!(bucket.page("a/", false, None, 10).unwrap().objects[0].key, "a/b");
-        bucket.put("a/b", &file, 3, &|| true).unwrap();
+        bucket.put("a/b", &file, 3, &Properties::default(), &|| true).unwrap();
         assert_eq!(bucket.read("a/b", etag, 0..1), Err(Error::Conflict));
         bucket.delete("a/b").unwrap();
         assert_eq!(bucket.read("a/b", None, 0..1), Err(Error::NotFound));
-        assert_eq!(bucket.put("a//b", &file, 3, &|| true), Err(Error::Invalid));
+        assert_eq!(bucket.put("a//b", &file, 3, &Properties::default(), &|| true), Err(Error::Invalid));
         let StoreStats { puts, gets, heads, lists, deletes, failures, bytes_up, bytes_down, .. } = bucket.traffic();
         assert_eq!((puts, gets, heads, lists, deletes, failures), (4, 3, 1, 2, 1, 0), "copies are puts, too");
         assert_eq!((bytes_up, bytes_down), (10, 3));

@@ -1,9 +1,8 @@
 //! Prefixes of existing buckets. Somebody else chose them, so they are not limited to the characters of a store's.
 
-use std::fmt::Write;
-
 use nexus_kernel::util::text::printable;
 use object_store::path::Path as Key;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::super::url::StoreUrl;
 
@@ -51,30 +50,12 @@ pub fn needs_alias(prefix: &str) -> bool {
 
 /// Encodes a key for a URL's path, the way that signatures expect it.
 pub fn percent_encode(key: &str) -> String {
-    key.bytes().fold(String::new(), |mut encoded, byte| {
-        let is_plain = byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
-        let _ = if is_plain { encoded.write_char(byte.into()) } else { write!(encoded, "%{byte:02X}") };
-        encoded
-    })
-}
-
-/// The bytes that a URL's path stands for.
-pub fn percent_decode(path: &str) -> Vec<u8> {
-    let mut pieces = path.split('%');
-    let mut bytes = pieces.next().unwrap_or_default().as_bytes().to_vec();
-    for piece in pieces {
-        let escape = piece.split_at_checked(2).and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
-        let (byte, rest) = escape.unwrap_or((b'%', piece));
-        bytes.push(byte);
-        bytes.extend_from_slice(rest.as_bytes());
-    }
-    bytes
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
+    utf8_percent_encode(key, ESCAPED).to_string()
 }
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
 
     #[test]
@@ -85,7 +66,6 @@ mod tests {
             let url = StoreUrl::parse_existing(&format!("s3://bucket/{prefix}/")).unwrap();
             assert_eq!((url.bucket.as_str(), url.prefix.as_str()), ("bucket", prefix));
             assert_eq!(StoreUrl::parse_existing(&url.to_existing()), Ok(url));
-            assert_eq!(percent_decode(&percent_encode(prefix)), prefix.as_bytes());
         }
         assert_eq!(StoreUrl::parse_existing(" s3://bucket/a b\n").unwrap().prefix, "a b");
     }
@@ -99,12 +79,8 @@ mod tests {
         assert!(StoreUrl::parse_existing("s3://key:secret@bucket/a b").is_err());
     }
 
-    proptest! {
-        #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
-
-        #[test]
-        fn percent_encoding_round_trips(key in any::<String>()) {
-            prop_assert_eq!(percent_decode(&percent_encode(&key)), key.as_bytes());
-        }
+    #[test]
+    fn a_key_is_encoded_as_signatures_expect() {
+        assert_eq!(percent_encode("a-._~/ä +%*"), "a-._~/%C3%A4%20%2B%25%2A");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use chrono::{DateTime, Datelike, SecondsFormat};
+use nexus_kernel::util::date;
 use object_store::{Attribute, Attributes, TagSet};
 
 use super::super::url::Provider;
@@ -158,9 +158,8 @@ fn guess(key: &str) -> Option<&'static str> {
 
 /// Parses decimal seconds since 1970, or RFC 3339.
 fn parse_time(text: &str) -> Option<(i64, u32)> {
-    if let Ok(time) = DateTime::parse_from_rfc3339(text) {
-        // A leap second has more nanoseconds.
-        return Some((time.timestamp(), time.timestamp_subsec_nanos().min(999_999_999)));
+    if let Some(time) = date::parse(text) {
+        return Some((time.sec, time.nsec));
     }
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     seconds.parse::<i64>().ok()?;
@@ -176,8 +175,7 @@ fn format_time(provider: Provider, (seconds, nanos): (i64, u32)) -> Option<Strin
         let fraction = format!(".{:09}", total % NANOS);
         return Some(format!("{sign}{}{}", total / NANOS, fraction.trim_end_matches('0').trim_end_matches('.')));
     }
-    let time = DateTime::from_timestamp(seconds, nanos).filter(|time| time.year().abs() <= 9999)?;
-    Some(time.to_rfc3339_opts(SecondsFormat::Nanos, true))
+    (date::year(seconds).abs() <= 9999).then(|| format!("{}.{nanos:09}Z", date::format(seconds, "%Y-%m-%dT%T")))
 }
 
 /// The unescaped text of each element called `name`.

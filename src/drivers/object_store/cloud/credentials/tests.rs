@@ -95,6 +95,7 @@ fn keys_come_from_the_own_file_then_the_environment_then_the_profile() {
 #[test]
 fn a_file_is_read_however_it_was_saved() {
     let utf16: Vec<u8> = format!("\u{feff}{KEYS}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let with_stray_byte = [utf16.strip_suffix(b"\n\0").unwrap_or(&utf16), b"\n"].concat();
     let forms = [
         KEYS.replace('\n', "\r\n"),
         KEYS.replace('\n', "\r"),
@@ -108,7 +109,7 @@ fn a_file_is_read_however_it_was_saved() {
         KEYS.replace("[default]", "[ profile default ] ; mine"),
         format!("My keys\n{KEYS}  # aws_session_token = old\naws_session_token =\nstray line"),
     ];
-    for form in forms.iter().map(String::as_bytes).chain([&*utf16]) {
+    for form in forms.iter().map(String::as_bytes).chain([&*utf16, &*with_stray_byte]) {
         assert_eq!(Setup::new().own(None, form).keys().unwrap(), "file-key hush -", "{}", form.escape_ascii());
     }
 }

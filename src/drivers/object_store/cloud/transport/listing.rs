@@ -49,18 +49,5 @@ fn decode_entry(entry: &Element<'_>) -> String {
 
 /// Decodes `%XX`, and `+` as a space.
 fn url_decode(text: &str) -> String {
-    let (mut decoded, mut rest) = (Vec::with_capacity(text.len()), text.as_bytes());
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    while let Some((&first, tail)) = rest.split_first() {
-        rest = tail;
-        decoded.push(match (first, tail.first().and_then(digit), tail.get(1).and_then(digit)) {
-            (b'%', Some(high), Some(low)) => {
-                rest = tail.get(2..).unwrap_or_default();
-                (high * 16 + low) as u8
-            }
-            (b'+', ..) => b' ',
-            _ => first,
-        });
-    }
-    String::from_utf8_lossy(&decoded).into_owned()
+    percent_encoding::percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned()
 }

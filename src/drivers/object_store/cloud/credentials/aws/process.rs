@@ -1,10 +1,10 @@
 //! Runs a profile's `credential_process`. aws-config's own provider has no time limit, and puts what the command
 //! printed into its errors.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use chrono::DateTime;
 use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
+use nexus_kernel::util::date;
 use serde::Deserialize;
 
 use super::super::refresh::{Keys, Validity};
@@ -34,16 +34,19 @@ fn run(command: &str) -> CodedResult<Keys> {
     let output = output.ok_or_else(|| error!(TimedOut, "it timed out; it cannot prompt for input"))?;
     let output: Output = serde_json::from_slice(&output)
         .map_err(|_| error!(InvalidInput, "expected JSON with AccessKeyId and SecretAccessKey"))?;
-    let expiry = output.expiration.map(|text| DateTime::parse_from_rfc3339(&text)).transpose();
-    let expiry = expiry.map_err(|_| error!(InvalidInput, "its Expiration is not an RFC 3339 time"))?;
-    let validity = expiry.map_or(Validity::Unlimited, |end| Validity::Until(end.into()));
+    let validity = match output.expiration {
+        Some(text) => {
+            let end =
+                date::parse(&text).ok_or_else(|| error!(InvalidInput, "its Expiration is not an RFC 3339 time"))?;
+            Validity::Until(SystemTime::UNIX_EPOCH + Duration::new(end.sec.try_into().unwrap_or(0), end.nsec))
+        }
+        None => Validity::Unlimited,
+    };
     checked("its output", &output.access_key_id, &output.secret_access_key, output.session_token.as_deref(), validity)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
     use super::*;
 
     #[test]

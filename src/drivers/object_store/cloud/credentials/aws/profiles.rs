@@ -5,6 +5,7 @@ use aws_runtime::env_config::file::{EnvConfigFileKind, EnvConfigFiles};
 use aws_runtime::env_config::property::PropertiesKey;
 use aws_types::os_shim_internal::{Env, Fs};
 use nexus_errors::{CodedResult, error};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use super::super::text::{unpadded, unquoted};
 
@@ -52,7 +53,7 @@ impl<'a> Profile<'a> {
     /// The command of `credential_process`.
     pub fn process(self) -> Option<String> {
         let command = self.all.0.get_profile(&encode(self.name))?.get(PROCESS).filter(|command| !command.is_empty())?;
-        Some(command.replace("%23", "#").replace("%3B", ";").replace("%25", "%"))
+        Some(percent_decode_str(command).decode_utf8_lossy().into_owned())
     }
 
     /// A setting that is indented below `group`.
@@ -99,7 +100,7 @@ fn normalize(text: &str) -> String {
         if group.is_some_and(|outer| indent > outer) {
             lines.push(format!("  {name} = {}", without_comment(value)));
         } else if name == PROCESS {
-            lines.push(format!("{name} = {}", value.replace('%', "%25").replace('#', "%23").replace(';', "%3B")));
+            lines.push(format!("{name} = {}", encode(value)));
             group = None;
         } else {
             lines.push(format!("{name} = {value}"));
@@ -120,8 +121,7 @@ fn heading(text: &str) -> String {
     }
 }
 
-/// A section's name in the characters that aws-config allows.
+/// A section's name, or a command, in characters that aws-config allows and leaves as they are.
 fn encode(name: &str) -> String {
-    let encode = |byte: u8| if byte.is_ascii_alphanumeric() { char::from(byte).into() } else { format!("%{byte:02X}") };
-    name.bytes().map(encode).collect()
+    utf8_percent_encode(name, NON_ALPHANUMERIC).to_string()
 }
