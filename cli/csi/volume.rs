@@ -180,7 +180,7 @@ impl<'a> Attributes<'a> {
 
 /// 32 hexadecimal digits that stand for a text.
 pub fn hash(text: &str) -> String {
-    digest(&SHA256, text.as_bytes()).as_ref().iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+    format!("{:.32}", hex::encode(digest(&SHA256, text.as_bytes())))
 }
 
 /// Whether a path is absolute, and has no `..`.

@@ -42,7 +42,7 @@ pub fn run(args: &KeysArgs) -> CommandResult {
     let mut entries = Vec::new();
     for (index, key) in keys.iter().enumerate() {
         let position = (key.role != KeyRole::Missing).then_some(index + 1);
-        let id: String = key.id.iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = hex::encode(key.id);
         let position_text = position.map_or_else(|| "-".to_owned(), |position| position.to_string());
         entries.push(json!({ "position": position, "id": id, "objects": key.objects, "needed": !is_unused(key) }));
         rows.push([position_text, id, key.objects.to_string(), describe(key).to_owned()]);

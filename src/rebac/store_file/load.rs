@@ -9,7 +9,7 @@ use encoding_rs::UTF_8;
 
 use super::format::{Store, TupleEntry};
 use super::{csv, expansion};
-use crate::error::{Error, Result, invalid, printable};
+use crate::error::{Error, Result, printable};
 use crate::limits::{MAX_FILE_BYTES, MAX_STORE_TUPLES, MAX_YAML_EXPANSION, MAX_YAML_NESTING};
 use crate::model::{Model, NO_MODULES};
 use crate::tuple::Tuple;

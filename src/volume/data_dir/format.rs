@@ -176,12 +176,9 @@ fn version_of(text: &[u8]) -> Option<u32> {
 
 /// Formats an id as a 36-character UUID.
 pub fn id_text(id: &[u8; 16]) -> String {
-    let mut text = String::with_capacity(36);
-    for (place, byte) in id.iter().enumerate() {
-        if matches!(place, 4 | 6 | 8 | 10) {
-            text.push('-');
-        }
-        text.push_str(&format!("{byte:02x}"));
+    let mut text = hex::encode(id);
+    for place in [8, 13, 18, 23] {
+        text.insert(place, '-');
     }
     text
 }
@@ -261,13 +258,8 @@ fn parse_codec(compression: Option<&str>, key: Option<&str>) -> CodedResult<Code
 }
 
 fn parse_id(text: &str) -> Option<[u8; 16]> {
-    let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
-    let mut id = [0u8; 16];
-    if digits.len() != 32 || text.len() != 36 {
+    if text.len() != 36 {
         return None;
     }
-    for (byte, pair) in id.iter_mut().zip(digits.chunks(2)) {
-        *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
-    }
-    Some(id)
+    hex::FromHex::from_hex(text.replace('-', "")).ok()
 }

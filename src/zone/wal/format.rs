@@ -273,10 +273,6 @@ mod tests {
 
     use super::*;
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
     fn header() -> SegmentHeader {
         SegmentHeader { epoch: 0x0102_0304, number: 7, first: Lsn(1 << 40), durable: Lsn(99), segment_bytes: 16 << 20 }
     }
@@ -308,7 +304,7 @@ mod tests {
         RecordHeader { len, kind: RecordKind::Image, lsn: Lsn(14), ..mark }.encode(&image, &mut records);
         let group = RecordHeader { kind: RecordKind::Group, lsn: Lsn(15), ..record() };
         group.encode(b"group", &mut records);
-        let written = format!("header {}\nrecords {}\n", hex(&header().encode()), hex(&records));
+        let written = format!("header {}\nrecords {}\n", hex::encode(header().encode()), hex::encode(records));
         assert_eq!(golden, written, "actual encoding:\n{written}");
     }
 
@@ -320,10 +316,7 @@ mod tests {
 
     fn read_older(golden: &str) {
         let lines: Vec<&str> = golden.lines().collect();
-        let bytes = |line: &str, name: &str| -> Vec<u8> {
-            let digits = line.strip_prefix(name).unwrap().as_bytes();
-            digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
-        };
+        let bytes = |line: &str, name: &str| hex::decode(line.strip_prefix(name).unwrap()).unwrap();
         assert_eq!(SegmentHeader::parse(&bytes(lines[0], "header ")), ParsedHeader::Good(header()));
         let records = bytes(lines[1], "records ");
         let (first, payload) = RecordHeader::parse(&records).unwrap();

@@ -66,8 +66,7 @@ pub fn member_key(id: MemberId) -> String {
 
 /// Key of an [`InviteRecord`].
 pub fn invite_key(hash: &TokenHash) -> String {
-    let digits: String = hash.0.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("{INVITES}{digits}")
+    format!("{INVITES}{}", hex::encode(hash.0))
 }
 
 /// Key of the marker that restricts an invitation to witnesses.
