@@ -74,7 +74,7 @@ pub mod backup {
         prepare_view, remove_view,
     };
     #[cfg(feature = "cloud")]
-    pub use crate::volume::restore::{RestoreOptions, Restored, restore, restore_with};
+    pub use crate::volume::restore::{RestoreOptions, Restored, restore};
     pub use crate::volume::{
         backup::flaw::Flaw,
         backup::listing::{BackupChoice, JudgedBackup, ListedBackup},
@@ -103,7 +103,7 @@ pub mod cloud {
     pub use crate::volume::backup::remote::UncachedStore;
     pub use crate::volume::stores::cloud::{
         NO_FENCING_RISK, TransferBudget, bucket, check_new, failed_at, new_place, open, open_place, owner, probe,
-        probe_with, store_to_read, try_changes,
+        store_to_read,
     };
     pub use crate::volume::stores::opened::{Access, OpenedStore, check_local};
     pub use crate::volume::tuning::{content_config, reclaim_config, shape};

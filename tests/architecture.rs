@@ -343,7 +343,7 @@ const KNOWN_CYCLES: [(&str, &str, &str); 5] = [
     (
         "src/kernel",
         "command fs machine model ports query router vfs",
-        "released paths put `Timestamp` and `MetaRead` in `ports`",
+        "the ports take commands and records, which use their `Timestamp` and `MetaRead`",
     ),
     ("src/bucketfs", "close listing state", "the operations share one state, which holds their types"),
     ("src/content", "checksum read segment space store_table upload", "the parts of the store share its tables"),

@@ -6,7 +6,7 @@ use clap::Args;
 use nexus::Config;
 use nexus::backup::{
     BackupChoice, JudgedBackup, ListedBackup, RestoreOptions, Verdict, list_backups, list_versions, lost_files_path,
-    restore_with,
+    restore,
 };
 use nexus::config::{KeySource, StoreUrl, input};
 use nexus_errors::error;
@@ -178,7 +178,7 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
     let mut options = RestoreOptions::default();
     options.salvage = args.salvage;
     options.at = args.at;
-    let restored = restore_with(&config, options, &mut |text| progress.suspend(|| eprintln!("{text}")));
+    let restored = restore(&config, options, &mut |text| progress.suspend(|| eprintln!("{text}")));
     drop(progress);
     let restored = restored?;
     let data = printable(&config.data);

@@ -48,7 +48,7 @@ pub use config::{ContentConfig, ReclaimConfig};
 pub use fsck::check::{
     CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check, check_branches, check_state, check_zone,
 };
-pub use fsck::repair::{RepairPlan, plan_repair, plan_repair_from};
+pub use fsck::repair::{RepairPlan, plan_repair};
 pub use gc::{Garbage, GcTotals, Migrated, Progress, ReclaimHandle, Reclaimer, Scrubbed};
 pub use gc::{SealObstacle, Unsealed};
 pub use read::residency::{Cursor, OthersContent, Residency};

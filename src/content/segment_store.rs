@@ -391,13 +391,8 @@ impl SegmentStore {
     }
 
     /// Evicts the blobs that hold the data of `inos` from the cache, including other files' data in them. Data pending
-    /// upload stays. Returns the bytes evicted.
-    pub fn evict(&self, zone: &dyn Zone, inos: &[Ino]) -> Result<u64> {
-        self.evict_except(zone, inos, &BTreeSet::new())
-    }
-
-    /// Evicts like [`SegmentStore::evict`], but leaves the blobs in `kept`.
-    pub fn evict_except(&self, zone: &dyn Zone, inos: &[Ino], kept: &BTreeSet<BlobId>) -> Result<u64> {
+    /// upload stays, and so do the blobs in `kept`. Returns the bytes evicted.
+    pub fn evict(&self, zone: &dyn Zone, inos: &[Ino], kept: &BTreeSet<BlobId>) -> Result<u64> {
         self.residency.evict(self.blobs_of(zone, inos)?.difference(kept).copied())
     }
 

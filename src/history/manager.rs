@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use nexus_errors::error;
-use nexus_kernel::command::{HISTORY_VERSION, HistoryOp, JournalOp, NewSnapshot, Patch, PatchInode, PatchName};
+use nexus_kernel::command::{HistoryOp, JournalOp, NewSnapshot, Patch, PatchInode, PatchName};
 use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Retention, Snapshot, SnapshotKind};
 use nexus_kernel::ports::write_behind::WriteBehind;
 use nexus_kernel::query::history::{head, read, retention_of, schedules, snapshot_named};
@@ -68,10 +68,7 @@ impl SnapshotManager {
         let catalog = &self.catalog;
         catalog.engine.check_writable()?;
         let timeline = catalog.timeline_of(FileId::new(zone, Ino::ROOT))?;
-        let failed = |error| match error {
-            KernelError::NotSupported => older_member("the zone cannot record changes yet"),
-            error => catalog.error("start the change journal", error),
-        };
+        let failed = |error| catalog.error("start the change journal", error);
         let command = Command::from(JournalOp::Start { capacity });
         // A branch counts its index as complete, but relies on that of its zone.
         let mut needs_index = timeline.branch.is_some();
@@ -170,9 +167,6 @@ impl SnapshotManager {
         let (timeline, snapshot) = self.catalog.find_snapshot(run)?;
         let proposed = timeline.zone.propose(&JournalOp::KeepVersions { run: snapshot.point.id }.into());
         proposed.and_then(|_| timeline.zone.sync()).map_err(|error| match error {
-            KernelError::NotSupported => {
-                error!(Unsupported, "a member of the zone runs 0.1.0").hint("upgrade it to 0.2.0").into()
-            }
             KernelError::TooManyLinks => {
                 error!(LimitExceeded, "the zone has too many snapshots").hint("remove some").into()
             }
@@ -299,19 +293,8 @@ impl SnapshotManager {
     }
 
     /// Sets or removes the schedule of a directory's automatic snapshots. Setting it takes the first one. Those that
-    /// exist keep their expiry time.
-    pub fn set_schedule(&self, dir: FileId, schedule: Option<Schedule>) -> Result<()> {
-        self.set_schedule_with_retention(dir, schedule, Retention::default())
-    }
-
-    /// Sets or removes a directory's schedule as [`SnapshotManager::set_schedule`] does. `retention` also applies to
-    /// the automatic snapshots that exist, and ends with the schedule.
-    pub fn set_schedule_with_retention(
-        &self,
-        dir: FileId,
-        schedule: Option<Schedule>,
-        retention: Retention,
-    ) -> Result<()> {
+    /// exist keep their expiry time. `retention` also applies to them, and ends with the schedule.
+    pub fn set_schedule(&self, dir: FileId, schedule: Option<Schedule>, retention: Retention) -> Result<()> {
         let catalog = &self.catalog;
         let _exclusive = catalog.begin_snapshot(dir)?;
         let timeline = catalog.timeline_of(dir)?;
@@ -342,16 +325,7 @@ impl SnapshotManager {
         } else {
             HistoryOp::SetScheduleWithRetention { dir: dir.ino(), schedule, retention }
         };
-        catalog.propose(&timeline, op).map_err(|error| match error {
-            KernelError::NotSupported => Error::refused(
-                "the schedule",
-                error!(
-                    Unsupported,
-                    "--max-size and --keep-at-least need nexus-fuse 0.2.0 on every member and witness of the zone"
-                ),
-            ),
-            error => failed(error),
-        })?;
+        catalog.propose(&timeline, op).map_err(failed)?;
         schedules::remove_further(&*timeline.zone, dir.ino()).map_err(failed)?;
         timeline.zone.sync().map_err(failed)
     }
@@ -366,7 +340,7 @@ impl SnapshotManager {
         timeline.catch_up();
         let Some(first) = schedules::first_of(zone, dir.ino()).map_err(failed)? else {
             drop(exclusive);
-            return self.set_schedule(dir, Some(schedule));
+            return self.set_schedule(dir, Some(schedule), Retention::default());
         };
         let new = Times::from(schedule);
         let mut all = schedules::all_of(zone, dir.ino(), &first).map_err(failed)?;
@@ -529,7 +503,6 @@ impl Catalog {
                 error!(LimitExceeded, "the limit is {MAX_SNAPSHOTS} in one volume, zone or branch")
                     .hint("remove some first"),
             ),
-            KernelError::NotSupported => older_member("the zone cannot have snapshots or branches yet"),
             KernelError::Remote => Error::refused(
                 "the directory",
                 error!(InvalidState, "it is the mount point of a zone, or has just moved into one"),
@@ -555,13 +528,4 @@ impl Catalog {
 pub(crate) fn expiring(new: NewSnapshot, keep_secs: u64) -> NewSnapshot {
     let expires = Timestamp { sec: new.created.sec.saturating_add_unsigned(keep_secs), ..new.created };
     NewSnapshot { expires: Some(expires), ..new }
-}
-
-fn older_member(subject: &'static str) -> Error {
-    let problem = error!(
-        Unsupported,
-        "a member runs a build older than command version {HISTORY_VERSION}, such as 0.1.0 (de83ad5)"
-    )
-    .hint("upgrade nexus-fuse on every member and witness, or remove that member");
-    Error::refused(subject, problem)
 }

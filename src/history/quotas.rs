@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use nexus_errors::error;
-use nexus_kernel::command::{QUOTA_VERSION, QuotaOp};
+use nexus_kernel::command::QuotaOp;
 use nexus_kernel::model::{Amount, MAX_QUOTAS, Quota};
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::names::first_name;
@@ -70,11 +70,6 @@ impl<'a> QuotaManager<'a> {
         };
         set().map_err(|error| {
             let problem = match error {
-                KernelError::NotSupported => error!(
-                    Unsupported,
-                    "a member runs a build older than command version {QUOTA_VERSION}, such as 0.1.0 (de83ad5)"
-                )
-                .hint("upgrade nexus-fuse on every member and witness, or remove that member"),
                 KernelError::TooManyLinks => error!(LimitExceeded, "a zone can have at most {MAX_QUOTAS} quotas"),
                 error => return self.catalog.error("set the quota", error),
             };

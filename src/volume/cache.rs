@@ -128,8 +128,7 @@ impl CacheManager {
         let origin = self.origin_of(files)?;
         let evicted = pinned.and_then(|pinned| {
             let blobs = &self.engine.content.blobs_of(&*zone, &inos(files))? - &pinned;
-            Ok(self.zones.evict_objects(origin, &blobs)?
-                + self.engine.content.evict_except(&*zone, &inos(files), &pinned)?)
+            Ok(self.zones.evict_objects(origin, &blobs)? + self.engine.content.evict(&*zone, &inos(files), &pinned)?)
         });
         evicted.map_err(|error| self.engine.error("evict content of", error))
     }

@@ -11,7 +11,7 @@ use super::*;
 fn share(fixture: &Fixture, dir: &Dir) -> Dir {
     let zones = fixture.volume.zone_manager();
     zones.listen("127.0.0.1:0".parse().unwrap(), Vec::new()).unwrap();
-    let index = zones.sharing().share(dir.id, "zone", &|_| {}).unwrap().index();
+    let index = zones.sharing().share(dir.id, "zone", Default::default(), &|_| {}).unwrap().index();
     Dir { fs: dir.fs.clone(), id: FileId::new(index, nexus_kernel::Ino::ROOT), _branch: None }
 }
 

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use nexus::cloud::{NO_FENCING_RISK, ProbeStep, probe_with};
+use nexus::cloud::{NO_FENCING_RISK, ProbeStep, probe};
 use nexus::config::{Codec, StoreLocation};
 use nexus_errors::error;
 use serde_json::{Value, json};
@@ -38,7 +38,7 @@ pub fn run(args: &TestArgs) -> CommandResult {
     let LocationArgs { url, endpoint, region, no_fencing, .. } = args.location.clone();
     let credentials = args.location.credentials()?;
     let place = StoreLocation { coding: Codec::default(), url: url.clone(), endpoint, region, credentials };
-    let steps = Progress::during(&format!("testing {url}"), || probe_with(&place, !no_fencing))?;
+    let steps = Progress::during(&format!("testing {url}"), || probe(&place, !no_fencing))?;
     let (mut lines, ok) = (step_table(&steps), steps.iter().all(|step| step.outcome.is_ok()));
     if ok {
         lines.push(format!("{url} can hold a volume"));

@@ -74,7 +74,7 @@ pub fn restore(cluster: &Cluster, bucket: &str) -> CodedResult<Option<Daemon>> {
     let host = Host::current().expect("the caller is simulated");
     if cluster.setup.topology == Topology::Lone {
         let config = cluster.config(host, Some(bucket));
-        nexus::backup::restore(&config, &mut |_| {})?;
+        nexus::backup::restore(&config, Default::default(), &mut |_| {})?;
         return Daemon::open(&config).map(Some);
     }
     let daemon = Daemon::open(&cluster.config(host, None))?;

@@ -27,7 +27,6 @@ pub fn cases() -> Vec<Case> {
         Case::new("content that was out of reach is backed up when it is back", back_in_reach),
         Case::new("damaged and missing content costs a restore only its own files", damaged_copies),
         Case::new("scrub finds a damaged or missing copy, which is made again", scrubbed),
-        Case::new("copies are made again once all members are upgraded", upgraded),
         Case::new("a zone that nobody backs up any more is a warning", abandoned),
         Case::new("a zone's last backup outlives its destruction", destroyed),
         Case::new("a damaged last backup of a zone is reported, and no later one builds on it", destroyed_and_damaged),
@@ -316,37 +315,6 @@ fn scrubbed(lab: &Lab) -> Check {
     restore(&mut far)?;
     far.expect("project/flipped", &flipped)?;
     far.expect("project/missing", &missing)
-}
-
-fn upgraded(lab: &Lab) -> Check {
-    const VERSION: &str = "NEXUS_COMMAND_VERSION";
-    let (mut far, mut other) = start(lab, &[])?;
-    command(&far.mount, "store set default --keep-backups 0 --mount .").ok()?;
-    // The writer keeps running, because a restart would compact its blob, which needs a new copy anyway.
-    far.mount.stop()?;
-    far.mount = far.mount.with_variable(VERSION, "15");
-    far.mount.start()?;
-    share(&far.mount, &other.mount, &["--replicas", "1"])?;
-    let theirs = write_theirs(&far, &other, "theirs", 100_000)?;
-    flush(&far.mount).ok()?;
-    let doubtful = copies(&far)?;
-    flush(&far.mount).ok()?;
-    ensure!(!doubtful.is_empty() && copies(&far)? == doubtful, "the copies were made again before the upgrade");
-    far.mount.kill()?;
-    far.mount.remove_variable(VERSION);
-    far.mount.start()?;
-    wait_until("the copies are replaced", TIMEOUT, || {
-        flush(&far.mount).ok()?;
-        Ok(copies(&far)?.iter().all(|copy| !doubtful.contains(copy)))
-    })?;
-    let good = copies(&far)?;
-    far.mount.kill()?;
-    far.mount.start()?;
-    flush(&far.mount).ok()?;
-    ensure!(copies(&far)? == good, "the copies were made a third time");
-    other.mount.kill()?;
-    restore(&mut far)?;
-    far.expect("project/theirs", &theirs)
 }
 
 fn abandoned(lab: &Lab) -> Check {

@@ -25,7 +25,7 @@ use conditions::{bandwidth, large, latency, many, quiescence, stress};
 use consistency::{close_to_open, contention, delegation, invalidation, locks, unlinked, watch, write_behind};
 use content::{buckets, damage, fsck, isolation, missing, replication};
 pub use membership::released;
-use membership::{certificates, cloned, nested_removal, open_join, recover, upgrade, witness};
+use membership::{certificates, cloned, nested_removal, open_join, recover, witness};
 use nexus_harness::case::{Case, Invariant};
 use nexus_harness::cluster::{Cluster, Node};
 use nexus_harness::failure::{Check, During, ensure, fail};
@@ -124,8 +124,6 @@ pub fn cases() -> Vec<Case> {
         Case::new("damage: an object in a bucket is replaced", damage::in_a_bucket),
         Case::new("damage: content without checksums is compared with its copy", damage::without_checksums),
         Case::new("wiped and cloned nodes are not members", cloned::wiped_and_copied).proves(Invariant(6)),
-        Case::new("a rolling upgrade works under load", upgrade::rolling),
-        Case::new("a released build joins until the zone uses chattr", upgrade::released_build_joins),
         Case::new("an interrupted share is atomic", failed::interrupted),
         Case::new("a directory of a zone becomes a nested zone", nested::within),
         Case::new("an interrupted nested share is atomic", nested::interrupted),

@@ -76,12 +76,12 @@ pub fn handle(
         }
         SnapshotRequest::Remove { snapshots, force } => remove(served, &snapshots, force),
         SnapshotRequest::SetSchedule { dir, schedule } => {
-            manager.set_schedule(directory(served, &dir)?, schedule.map(to_schedule))?;
+            manager.set_schedule(directory(served, &dir)?, schedule.map(to_schedule), Default::default())?;
             Ok(SnapshotReply::Done)
         }
         SnapshotRequest::SetScheduleWithRetention { dir, schedule, retention } => {
             let dir = directory(served, &dir)?;
-            manager.set_schedule_with_retention(dir, Some(to_schedule(schedule)), retention)?;
+            manager.set_schedule(dir, Some(to_schedule(schedule)), retention)?;
             Ok(SnapshotReply::Done)
         }
         SnapshotRequest::AddSchedule { dir, schedule } => {

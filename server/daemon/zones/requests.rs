@@ -92,7 +92,7 @@ impl Zones {
                 let dir = node(inode);
                 let sharing = self.volume.zone_manager().sharing();
                 let ids = ids.or_else(|| sharing.enclosing_ids(dir)).unwrap_or_else(default_ids);
-                let shared = sharing.share_with(dir, &name, (mode, ids), &|joined| self.show(dir, joined.index()));
+                let shared = sharing.share(dir, &name, (mode, ids), &|joined| self.show(dir, joined.index()));
                 self.mounts.exports().attached().detach(dir);
                 self.mounts.invalidate_mount_point(dir);
                 // On failure, remove the mount that was already made.
@@ -352,7 +352,7 @@ impl Zones {
             audit::record(self.volume.path(), &what).inspect_err(|_| self.refresh())?;
         }
         let last_copies = if forced_by.is_some() { LastCopies::Delete } else { LastCopies::Keep };
-        let left = self.volume.zone_manager().membership().leave_with(&joined, last_copies);
+        let left = self.volume.zone_manager().membership().leave(&joined, last_copies);
         self.refresh();
         left?;
         Ok(Reply::Done)

@@ -135,7 +135,7 @@ fn member_status(report: &ZoneReport, member: &MemberStatus) -> ZoneMember {
 
 /// Members need connections in both directions.
 fn is_reachable(probe: &Probe) -> bool {
-    matches!(probe, Probe::Reachable(health) if health.is_none_or(|health| !health.cannot_reach_caller))
+    matches!(probe, Probe::Reachable(health) if !health.cannot_reach_caller)
 }
 
 fn places_of(places: &[Place], id: ZoneId) -> Vec<PathBuf> {

@@ -3,40 +3,19 @@
 //! postcard encodes by position, so variants and fields may only be added at the end, under a new version. Golden
 //! fixtures in the tests pin every released version.
 
-use std::sync::OnceLock;
-
 use super::Command;
 use crate::error::{Error, Result};
 
 /// The newest command version that this build knows.
 ///
-/// A command is encoded with the oldest version that has it, so that older builds can keep reading for as long as
-/// possible. Some versions add no commands and only signal capabilities: 8 witnesses, 9 read leases and 10 write
-/// delegations. Version 13 also stands for a zone's mode and its mapping of owners.
+/// A command is encoded with the oldest version that has it. Some versions add no commands: 8 came with witnesses, 9 with
+/// read leases, 10 with write delegations, 16 with the verification of a zone's content, 17 with its store, and 18 with
+/// the conditions of commands.
 pub const COMMAND_VERSION: u8 = KEPT_RANGES_VERSION;
 /// The command version from which a patch can keep ranges of a file.
-pub const KEPT_RANGES_VERSION: u8 = 19;
-/// The command version of release 0.4.0, whose members check the conditions of commands, and respect the pins of saves.
-pub const SAVES_VERSION: u8 = 18;
-/// The command version of release 0.3.0, whose zones can have a store.
-pub const ZONE_STORE_VERSION: u8 = 17;
-/// The command version from which members verify the zone's content and answer for it together.
-pub const ZONE_CONTENT_VERSION: u8 = 16;
-/// The command version of release 0.2.0, whose commands keep merges, restores and undos from damaging work.
-pub const SAFE_CHANGES_VERSION: u8 = 15;
-/// The environment variable with which tests pin a process to an older version. It works only in builds with debug
-/// assertions.
-const VERSION_VARIABLE: &str = "NEXUS_COMMAND_VERSION";
-
-/// Returns the newest command version that this process accepts and produces.
-pub fn known_version() -> u8 {
-    static KNOWN: OnceLock<u8> = OnceLock::new();
-    *KNOWN.get_or_init(|| {
-        let pinned = cfg!(debug_assertions).then(|| std::env::var(VERSION_VARIABLE).ok()).flatten();
-        let pinned = pinned.and_then(|text| text.parse().ok()).unwrap_or(COMMAND_VERSION);
-        pinned.clamp(1, COMMAND_VERSION)
-    })
-}
+const KEPT_RANGES_VERSION: u8 = 19;
+/// The command version of the commands that keep merges, restores and undos from damaging work.
+pub(crate) const SAFE_CHANGES_VERSION: u8 = 15;
 
 impl Command {
     /// Encodes the command for the log.
@@ -76,10 +55,9 @@ impl Command {
 
     /// Decodes a command from the log or the network.
     pub fn decode(bytes: &[u8]) -> Result<Command> {
-        let known = known_version();
         match bytes.split_first() {
-            Some((&version, _)) if version == 0 || version > known => Err(Error::UnknownVersion(format!(
-                "unknown command version {version}; this build supports up to {known}"
+            Some((&version, _)) if version == 0 || version > COMMAND_VERSION => Err(Error::UnknownVersion(format!(
+                "unknown command version {version}; this build supports up to {COMMAND_VERSION}"
             ))),
             Some((_, rest)) if is_nested(rest) => Err(Error::Corrupt("invalid command: nested fences".into())),
             Some((&version, rest)) => match postcard::take_from_bytes::<Command>(rest) {

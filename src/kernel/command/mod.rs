@@ -22,10 +22,8 @@ use crate::model::{
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::SpaceClaim;
 
-pub use encoding::{
-    COMMAND_VERSION, KEPT_RANGES_VERSION, SAFE_CHANGES_VERSION, SAVES_VERSION, ZONE_CONTENT_VERSION,
-    ZONE_STORE_VERSION, known_version,
-};
+pub use encoding::COMMAND_VERSION;
+pub(crate) use encoding::SAFE_CHANGES_VERSION;
 pub use history::{
     BranchWrite, HISTORY_VERSION, HistoryOp, NewSnapshot, Patch, PatchInode, PatchName, Piece, RecordChange, StagingId,
 };

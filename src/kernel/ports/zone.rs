@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::command::{Command, HistoryOp, Outcome, ReadSet, StagingId, known_version};
+use crate::command::{Command, HistoryOp, Outcome, ReadSet, StagingId};
 use crate::error::Result;
 use crate::ids::{BlobId, Ino, Lsn};
 use crate::model::Name;
@@ -106,11 +106,6 @@ pub trait Zone: Send + Sync {
     /// disk space in use, so its reads fail once the disk runs short. Without such copies, commands wait for `read`.
     fn read_fixed(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.read_committed(read)
-    }
-
-    /// Returns the newest command version that all members of the zone support.
-    fn command_version(&self) -> u8 {
-        known_version()
     }
 
     /// Returns an inode, including the effect of this node's buffered writes.

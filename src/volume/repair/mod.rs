@@ -116,7 +116,7 @@ pub(super) fn repair_metadata(
     }
     // It fails if the zone's counter is out of range, which the repair corrects.
     let first_new_ino = storage.root.allocate_ino().unwrap_or(nexus_kernel::Ino::ROOT);
-    let mut plan = nexus_content::plan_repair_from(&*storage.root, &storage.content, first_new_ino).map_err(failed)?;
+    let mut plan = nexus_content::plan_repair(&*storage.root, &storage.content, first_new_ino).map_err(failed)?;
     let missing = storage.content.missing();
     let files = AffectedFiles::find(&*storage.root, &storage.content, &Layout::of(dir.path()), &missing);
     // If the metadata is too damaged for this, the check after the repair names them.

@@ -78,12 +78,7 @@ pub struct RestoreOptions {
 
 /// Restores the volume whose default store is `config.cloud` into `config.data`, which must not hold a volume. This
 /// fences any process that still has the volume open. `progress` receives messages for the user.
-pub fn restore(config: &Config, progress: &mut dyn FnMut(&str)) -> Result<Restored> {
-    restore_with(config, RestoreOptions::default(), progress)
-}
-
-/// Restores a volume as [`restore`] does, with these options.
-pub fn restore_with(config: &Config, options: RestoreOptions, progress: &mut dyn FnMut(&str)) -> Result<Restored> {
+pub fn restore(config: &Config, options: RestoreOptions, progress: &mut dyn FnMut(&str)) -> Result<Restored> {
     let work = config.data.join(WORK_DIR);
     // Remove the remains of an interrupted attempt.
     if let Err(error) = fs::remove_dir_all(&work)

@@ -32,7 +32,7 @@ fn a_zone_keeps_its_files_when_their_store_is_removed() {
     assert_eq!(volume.fs().write(attr.node, handle, 0, &content, false).unwrap(), content.len());
     volume.fs().release(attr.node, handle).unwrap();
     while volume.flush(None).unwrap().left_bytes > 0 {}
-    let zone = volume.zone_manager().sharing().share(shared.node, "zone", &|_| {}).unwrap().index();
+    let zone = volume.zone_manager().sharing().share(shared.node, "zone", Default::default(), &|_| {}).unwrap().index();
 
     let file = volume.fs().lookup(FileId::new(zone, Ino::ROOT), b"file").unwrap();
     assert_eq!(volume.fs().placement(file.node).unwrap().store, StoreId(0), "other members have no such store");

@@ -289,8 +289,7 @@ fn member_condition(report: &ZoneReport, member: &MemberStatus) -> Option<Condit
     } else if health.stopped {
         (ConditionKind::MemberStopped, "has stopped replicating: see its log, then mount its volume again".to_owned())
     } else if health.cannot_reach_caller {
-        let problem = "responds, but cannot connect to this node: check this node's firewall and address. To reach \
-                       a node behind NAT, that member needs 0.4.0 or later";
+        let problem = "responds, but cannot connect to this node: check this node's firewall and address";
         (ConditionKind::MemberOneWay, problem.to_owned())
     } else if health.disk_full {
         (ConditionKind::MemberDiskFull, "is out of disk space: free some there".to_owned())
@@ -406,7 +405,7 @@ fn has_absent_member(report: &ZoneReport) -> bool {
 
 fn health_of(member: &MemberStatus) -> Option<PeerHealth> {
     match member.probe {
-        Some(Probe::Reachable(health)) => health,
+        Some(Probe::Reachable(health)) => Some(health),
         _ => None,
     }
 }
@@ -469,8 +468,8 @@ mod tests {
     #[test]
     fn each_degraded_state_has_its_condition() {
         let (up, down) = (PeerHealth::default(), Probe::Unreachable("refused".to_owned()));
-        let says = |health| Probe::Reachable(Some(health));
-        assert_eq!(errors(&report(&[says(up), Probe::Reachable(None)])), [""; 0]);
+        let says = |health| Probe::Reachable(health);
+        assert_eq!(errors(&report(&[says(up), says(up)])), [""; 0]);
         assert_eq!(errors(&report(&[says(up), down.clone()])), ["member_unreachable"]);
         assert_eq!(errors(&report(&[down])), ["zone_no_quorum", "member_unreachable"]);
         assert_eq!(errors(&ZoneReport { has_quorum: false, ..report(&[says(up)]) }), ["zone_no_quorum"]);
@@ -504,15 +503,14 @@ mod tests {
         };
         let down = || Probe::Unreachable("refused".to_owned());
         let hears =
-            |id: Option<u64>| Probe::Reachable(Some(PeerHealth { leader: id.map(MemberId), ..PeerHealth::default() }));
-        let stopped = Probe::Reachable(Some(PeerHealth { stopped: true, ..PeerHealth::default() }));
+            |id: Option<u64>| Probe::Reachable(PeerHealth { leader: id.map(MemberId), ..PeerHealth::default() });
+        let stopped = Probe::Reachable(PeerHealth { stopped: true, ..PeerHealth::default() });
         assert!(is_advised(follower_report(9, &[down(), down()])));
         assert!(is_advised(follower_report(9, &[down(), stopped])));
         assert!(is_advised(follower_report(9, &[down(), down(), down(), hears(None)])));
         assert!(is_advised(report(&[down(), down(), down(), hears(Some(1))])), "a leader with one of four followers");
 
         assert!(!is_advised(follower_report(9, &[hears(Some(2)), hears(Some(2))])), "only behind");
-        assert!(!is_advised(follower_report(9, &[Probe::Reachable(None), Probe::Reachable(None)])), "older members");
         assert!(!is_advised(follower_report(9, &[down(), hears(None)])), "an election");
         assert!(!is_advised(follower_report(0, &[down(), down()])), "outgoing connections are blocked");
         assert!(!is_advised(follower_report(9, &[down(), down(), down(), hears(Some(2))])), "another hears the leader");
@@ -526,9 +524,9 @@ mod tests {
 
     #[test]
     fn a_member_that_is_behind_does_not_report_a_lost_quorum() {
-        let says = Probe::Reachable(Some(PeerHealth { leader: Some(MemberId(2)), ..PeerHealth::default() }));
+        let says = Probe::Reachable(PeerHealth { leader: Some(MemberId(2)), ..PeerHealth::default() });
         assert_eq!(errors(&follower_report(9, &[says.clone(), says])), ["member_lagging"]);
-        let one_way = Probe::Reachable(Some(PeerHealth { cannot_reach_caller: true, ..PeerHealth::default() }));
+        let one_way = Probe::Reachable(PeerHealth { cannot_reach_caller: true, ..PeerHealth::default() });
         assert_eq!(errors(&report(&[one_way])), ["member_one_way"]);
     }
 
@@ -536,7 +534,7 @@ mod tests {
     fn damage_that_any_member_knows_of_is_an_error() {
         let up = PeerHealth::default();
         let kinds = |health, damage: Damage| -> Vec<&str> {
-            let found = damage_conditions(&report(&[Probe::Reachable(Some(health))]), &damage);
+            let found = damage_conditions(&report(&[Probe::Reachable(health)]), &damage);
             found.iter().filter(|found| found.is_error()).map(|found| found.kind.as_str()).collect()
         };
         let none = Damage::default;

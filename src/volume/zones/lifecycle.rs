@@ -6,6 +6,7 @@ use nexus_errors::{CodedError, error};
 use nexus_history::claims::Area;
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::{FileId, Zone};
+use nexus_zone::cluster::integrity::LastCopies;
 use nexus_zone::cluster::node::{FailedZone, JoinedZone, NewRoot};
 use nexus_zone::cluster::pki::ZoneId;
 
@@ -93,7 +94,7 @@ impl Lifecycle<'_> {
             self.trash(&joined)?;
             return Ok(Unmounted::InTrash);
         }
-        if let Err(error) = self.zones.membership().leave(&joined) {
+        if let Err(error) = self.zones.membership().leave(&joined, LastCopies::Keep) {
             // From the trash it can be left later, or restored.
             self.trash(&joined)?;
             let problem = format!(

@@ -115,16 +115,11 @@ impl Membership<'_> {
     }
 
     /// Leaves a zone, which no program may be using. Its mount points in the root zone become directories again.
-    /// Fails if this node may have the last copy of any content.
-    pub fn leave(&self, joined: &Arc<JoinedZone>) -> Result<()> {
-        self.leave_with(joined, LastCopies::Keep)
-    }
-
-    /// Leaves a zone as [`Membership::leave`] does, and treats last copies as given.
-    pub fn leave_with(&self, joined: &Arc<JoinedZone>, last_copies: LastCopies) -> Result<()> {
+    /// With [`LastCopies::Keep`], fails if this node may have the last copy of any content.
+    pub fn leave(&self, joined: &Arc<JoinedZone>, last_copies: LastCopies) -> Result<()> {
         let failed = |error| self.engine.error("leave a zone with", error);
         if joined.is_witness() {
-            return self.zones.node()?.leave(joined).map_err(failed);
+            return self.zones.node()?.leave(joined, LastCopies::Keep).map_err(failed);
         }
         let zone: Arc<dyn Zone> = joined.zone().clone();
         let claim = self.zones.catalog.claim(vec![Area::Everything])?;
@@ -134,7 +129,7 @@ impl Membership<'_> {
         self.zones.drivers.detach(joined.index()).map_err(failed)?;
         drop(exclusive);
         drop(claim);
-        if let Err(error) = self.zones.node()?.leave_with(joined, last_copies) {
+        if let Err(error) = self.zones.node()?.leave(joined, last_copies) {
             // This node is still a member.
             self.zones.drivers.attach(joined).map_err(failed)?;
             return Err(failed(error));

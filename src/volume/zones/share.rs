@@ -18,6 +18,7 @@ use nexus_kernel::ports::metastore::{MetaSnapshot, Table};
 use nexus_kernel::query::scan::{find_blob, zone_blobs};
 use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Command, FileId, Ino, MetaRead, Result as KernelResult, Zone};
+use nexus_zone::cluster::integrity::LastCopies;
 use nexus_zone::cluster::node::{JoinedZone, NewRoot, ZoneNode};
 use nexus_zone::cluster::raft::{Pause, ZoneIds, ZoneMode, ZoneSettings};
 use nexus_zone::cluster::replication::SharedContent;
@@ -89,22 +90,15 @@ pub struct Sharing<'a> {
 }
 
 impl Sharing<'_> {
-    /// Turns the directory `dir` and its contents into a zone. `show` is called when the zone is filled, just before
-    /// the mount point is committed, and must make the zone visible to programs at that path.
-    ///
-    /// The zone is strong. It has the ids of the enclosing zone, or else numeric ones.
-    pub fn share(&self, dir: FileId, name: &str, show: &dyn Fn(&Arc<JoinedZone>)) -> Result<Arc<JoinedZone>> {
-        self.share_with(dir, name, (ZoneMode::Strong, self.enclosing_ids(dir).unwrap_or_default()), show)
-    }
-
     /// What ids mean in the replicated zone that contains `dir`, if there is one.
     pub fn enclosing_ids(&self, dir: FileId) -> Option<ZoneIds> {
         let outer = self.zones.joined().into_iter().find(|joined| joined.index() == dir.zone())?;
         Some(outer.zone().settings().get().ids)
     }
 
-    /// Shares a directory as [`Sharing::share`] does, with the given mode and meaning of ids.
-    pub fn share_with(
+    /// Turns the directory `dir` and its contents into a zone. `show` is called when the zone is filled, just before
+    /// the mount point is committed, and must make the zone visible to programs at that path.
+    pub fn share(
         &self,
         dir: FileId,
         name: &str,
@@ -225,7 +219,7 @@ impl Sharing<'_> {
         let zone: Arc<dyn Zone> = joined.zone().clone();
         self.engine.zones.remove(&zone);
         match self.zones.running_node() {
-            Some(node) => node.leave(joined),
+            Some(node) => node.leave(joined, LastCopies::Keep),
             None => Ok(()),
         }
     }

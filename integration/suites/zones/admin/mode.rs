@@ -18,14 +18,10 @@ use nexus_harness::lab::Lab;
 use nexus_harness::status;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// Caps a daemon at the last command version without modes.
-const OLDER: (&str, &str) = ("NEXUS_COMMAND_VERSION", "12");
-
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("the mode applies to all members, and survives a restart", followed),
         Case::new("the mode changes under load without a loss", switched),
-        Case::new("the mode fast waits until all members support it", older_builds),
         Case::new("share states the mode and the expiry, and a failed join suggests a remote mount", messages),
         Case::new("a joiner that no member can reach is told of remote mounts", unreachable_joiner).long(),
     ]
@@ -111,27 +107,6 @@ fn switched(lab: &Lab) -> Check {
     for name in (0..written.into_inner()).map(name) {
         expect(&alice.path(&name), name.as_bytes())?;
     }
-    cluster.agree(TIMEOUT)?;
-    cluster.finish()
-}
-
-fn older_builds(lab: &Lab) -> Check {
-    let mut cluster = Cluster::of(vec![Node::new(lab, "alice")?, Node::with_variable(lab, "bob", OLDER)?], &[])?;
-    refuses(cluster.at(0)?.zone(&["mode", "zone", "fast"]), "does not support mode fast")?;
-    await_mode(&cluster, "strong")?;
-    let bob = cluster.at_mut(1)?;
-    bob.stop()?;
-    bob.mount.remove_variable(OLDER.0);
-    bob.mount.start()?;
-    let alice = cluster.at(0)?;
-    wait_until("all members support modes", TIMEOUT, || Ok(alice.status()?.commands > 12))?;
-    alice.zone(&["mode", "zone", "fast"]).ok()?;
-    let (carol, invitation) = (Node::with_variable(lab, "carol", OLDER)?, alice.invite()?);
-    refuses(join(&carol, &invitation), "the zone uses mode fast")?;
-    // The refusal has not used up the invitation.
-    alice.zone(&["mode", "zone", "strong"]).ok()?;
-    join(&carol, &invitation).ok()?;
-    cluster.nodes.push(carol);
     cluster.agree(TIMEOUT)?;
     cluster.finish()
 }

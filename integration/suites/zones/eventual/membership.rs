@@ -1,4 +1,4 @@
-//! Changes of an eventual zone's membership: removals, new addresses, builds below command version 13, and recovery.
+//! Changes of an eventual zone's membership: removals, new addresses, and recovery.
 
 use std::fs;
 
@@ -9,9 +9,6 @@ use nexus_harness::failure::{Check, ensure};
 use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
-
-/// Caps a daemon at the last command version without eventual zones.
-const OLDER: (&str, &str) = ("NEXUS_COMMAND_VERSION", "12");
 
 fn join(node: &Node, inviter: &Member) -> Check<Tool> {
     let invitation = inviter.zone(&["invite", "zone"]).ok()?;
@@ -45,24 +42,6 @@ pub fn removed(lab: &Lab) -> Check {
     carol.shows("../saved/file", "unsent\n")?;
     converge(&[&alice, &bob])?;
     ensure!(!alice.path("work").exists(), "a removed member's change has reached the zone");
-    cluster.finish()
-}
-
-pub fn older_builds(lab: &Lab) -> Check {
-    let mut cluster = Cluster::of(vec![Node::new(lab, "alice")?, Node::with_variable(lab, "bob", OLDER)?], &[])?;
-    let alice = Member::new(lab, cluster.at(0)?.zone.clone());
-    refuses(alice.zone(&["mode", "zone", "eventual"]), "does not support mode eventual")?;
-    ensure!(alice.status("/mode")? == "strong", "the mode has changed");
-    refuses(alice.zone(&["offline", "zone"]), "eventual")?;
-    cluster.at(1)?.zone(&["leave", "zone"]).ok()?;
-    wait_until("the mode is accepted", TIMEOUT, || Ok(alice.zone(&["mode", "zone", "eventual"]).run()?.code == 0))?;
-    refuses(join(cluster.at(1)?, &alice)?, "the zone uses mode eventual")?;
-    let bob = cluster.at_mut(1)?;
-    bob.stop()?;
-    bob.mount.remove_variable(OLDER.0);
-    bob.mount.start()?;
-    join(bob, &alice)?.ok()?;
-    cluster.agree(TIMEOUT)?;
     cluster.finish()
 }
 

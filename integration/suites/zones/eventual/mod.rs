@@ -57,7 +57,6 @@ pub fn cases() -> Vec<Case> {
         Case::new("eventual: a full disk loses no offline change", content::disk_full).long(),
         Case::new("eventual: a return after the retention time loses nothing", content::expired).long(),
         Case::new("eventual: a removed member keeps its changes", membership::removed),
-        Case::new("eventual: builds below command version 13 are refused", membership::older_builds),
         Case::new("eventual: an offline member recovers the zone", membership::recovered).long(),
     ]
 }

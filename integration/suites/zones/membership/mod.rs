@@ -6,5 +6,4 @@ pub mod nested_removal;
 pub mod open_join;
 pub mod recover;
 pub mod released;
-pub mod upgrade;
 pub mod witness;

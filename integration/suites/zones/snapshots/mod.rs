@@ -25,7 +25,6 @@ pub fn cases() -> Vec<Case> {
         Case::new("snapshots keep content that its writer has compacted", content::compacted),
         Case::new("snapshots keep the content of a removed member", content::adopted),
         Case::new("snapshots and branches stay usable without a quorum", content::without_quorum),
-        Case::new("snapshots wait until all members support them", refusals::older_builds),
         Case::new("a share keeps snapshots readable, and branches block a share or leave", refusals::stranded),
         Case::new("merge, branch rm and undo report work that a share has covered", refusals::covered_work),
     ]

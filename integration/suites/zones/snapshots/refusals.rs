@@ -1,40 +1,13 @@
-//! The operations that snapshots and branches rule out, and the builds that rule them out.
+//! The operations that snapshots and branches rule out.
 
 use std::fs;
 
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
-use nexus_harness::tool::{Tool, wait_until};
+use nexus_harness::tool::Tool;
 
 use super::Branch;
-use crate::zones::{Cluster, Node, TIMEOUT, expect};
-
-/// Caps a daemon at the last command version without snapshots.
-const OLDER: (&str, &str) = ("NEXUS_COMMAND_VERSION", "11");
-
-pub fn older_builds(lab: &Lab) -> Check {
-    let mut cluster = Cluster::of(vec![Node::new(lab, "alice")?, Node::with_variable(lab, "bob", OLDER)?], &[])?;
-    for line in [
-        "snapshot create zone first",
-        "branch create zone try",
-        "snapshot auto zone --every 1h --keep 1h",
-        "quota set zone --size 1G",
-    ] {
-        cluster.at(0)?.refuses(line, "upgrade nexus-fuse on every member")?;
-    }
-    let bob = cluster.at_mut(1)?;
-    bob.stop()?;
-    bob.mount.remove_variable(OLDER.0);
-    bob.mount.start()?;
-    let alice = cluster.at(0)?;
-    wait_until("all members support snapshots", TIMEOUT, || Ok(alice.status()?.commands > 11))?;
-    alice.ok("snapshot create zone first")?;
-    let carol = Node::with_variable(lab, "carol", OLDER)?;
-    carol.refuses(&format!("join {} zone", alice.invite()?.trim()), "must be upgraded")?;
-    drop(carol);
-    cluster.agree(TIMEOUT)?;
-    cluster.finish()
-}
+use crate::zones::{Cluster, Node, expect};
 
 pub fn stranded(lab: &Lab) -> Check {
     let (a, b) = (Node::new(lab, "alice")?, Node::new(lab, "bob")?);

@@ -15,9 +15,6 @@ use super::files::{FILE_BYTES, await_freed, verify_all, write};
 use super::fixture::{Bucket, await_condition, await_health, await_store, flush, join, store_status, tiny};
 use crate::zones::{Cluster, Node, TIMEOUT};
 
-const VERSION_VARIABLE: &str = "NEXUS_COMMAND_VERSION";
-/// The last command version in which a zone cannot have a store.
-const OLD_VERSION: u8 = 16;
 /// A session token, which the server ignores. It tells one member's requests from the others'.
 const TOKEN: &str = "the-token-of-bob";
 
@@ -163,23 +160,11 @@ pub fn last_member_with_access(lab: &Lab) -> Check {
 
 pub fn refusals(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let old =
-        |name| bucket.customised_node(name, |mount| mount.with_variable(VERSION_VARIABLE, &OLD_VERSION.to_string()));
-    let mut cluster = Cluster::of(vec![bucket.node("alice")?, old("bob")?], &[])?;
+    let cluster = Cluster::of(vec![bucket.node("alice")?, bucket.node("bob")?], &[])?;
     let file = write(cluster.at(1)?, "file")?;
-    let set = format!("zone store zone {} --wait", bucket.location());
-    cluster.at(0)?.refuses(&set, "upgrade")?;
-    ensure!(cluster.at(0)?.status()?.store.is_none(), "a refused store is set");
-
-    let bob = cluster.at_mut(1)?;
-    bob.stop()?;
-    bob.mount.remove_variable(VERSION_VARIABLE);
-    bob.start_again()?;
     let alice = cluster.at(0)?;
-    wait_until("all members are upgraded", TIMEOUT, || Ok(alice.status()?.commands > OLD_VERSION))?;
-    alice.ok(&set)?;
+    alice.ok(&format!("zone store zone {} --wait", bucket.location()))?;
     ensure!(alice.status()?.store.is_some_and(|store| store.objects > 0), "zone status lacks the store");
-    old("carol")?.refuses(&format!("join {} zone", alice.ok("zone invite zone")?), "must be upgraded")?;
 
     fs::create_dir(alice.mount.point().join("other"))?;
     for url in [bucket.url().as_str(), "s3://no-such-bucket/zone"] {

@@ -50,13 +50,10 @@ pub struct RepairPlan {
 
 /// Plans the repair of a zone, which must not change meanwhile. Fails with [`Error::Unavailable`] if a store does not
 /// respond: data that cannot be checked is never treated as lost.
-pub fn plan_repair(zone: &dyn Zone, store: &SegmentStore) -> Result<RepairPlan> {
-    plan_repair_from(zone, store, Ino::ROOT)
-}
-
-/// Plans a repair as [`plan_repair`] does. The files that it creates get no number below `first_new_ino`, because the
-/// damage may have made the zone forget numbers that it gave out.
-pub fn plan_repair_from(zone: &dyn Zone, store: &SegmentStore, first_new_ino: Ino) -> Result<RepairPlan> {
+///
+/// The files that it creates get no number below `first_new_ino`, because the damage may have made the zone forget
+/// numbers that it gave out.
+pub fn plan_repair(zone: &dyn Zone, store: &SegmentStore, first_new_ino: Ino) -> Result<RepairPlan> {
     let mut plan = RepairPlan::default();
     let now = zone.now();
     zone.read(&mut |state| {

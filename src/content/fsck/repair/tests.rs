@@ -17,7 +17,7 @@ use crate::tests::rig::Metadata;
 const UNREPAIRABLE: &str = "id record is missing";
 
 pub(super) fn plan(volume: &Volume) -> RepairPlan {
-    plan_repair(&*volume.rig.zone, &volume.rig.store).unwrap()
+    plan_repair(&*volume.rig.zone, &volume.rig.store, Ino::ROOT).unwrap()
 }
 
 /// Plans and applies a repair, and asserts that the checker then finds no damage.
@@ -69,7 +69,7 @@ fn every_kind_of_damage_is_repaired() {
         let before = volume.rig.zone.inode(quiet).unwrap();
         damage(&volume);
         if *what == UNREPAIRABLE {
-            assert!(matches!(plan_repair(&*volume.rig.zone, &volume.rig.store), Err(Error::Corrupt(_))));
+            assert!(matches!(plan_repair(&*volume.rig.zone, &volume.rig.store, Ino::ROOT), Err(Error::Corrupt(_))));
             continue;
         }
         let context = format!("damage {number}: {what}");
@@ -99,7 +99,10 @@ fn mount_points_survive_a_repair() {
         (volume, outer, place)
     };
     let (volume, _, place) = mounted();
-    assert!(plan_repair(&*volume.rig.zone, &volume.rig.store).unwrap().writes.is_empty(), "nothing is wrong");
+    assert!(
+        plan_repair(&*volume.rig.zone, &volume.rig.store, Ino::ROOT).unwrap().writes.is_empty(),
+        "nothing is wrong"
+    );
     volume.inode(volume.file, |inode| inode.nlink += 1);
     let before = volume.rig.zone.inode(place).unwrap();
     assert_eq!(repair(&volume, "beside").repairs.len(), 1);

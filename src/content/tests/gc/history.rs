@@ -45,7 +45,7 @@ fn gc_never_changes_snapshots_or_branches() {
         writable.iter().for_each(|(files, model)| model.assert_same(files, &context));
         snapshots.iter().for_each(|(point, model)| model.assert_same(&rig.at(*point), &context));
         rig.assert_consistent(&context);
-        assert_eq!(crate::plan_repair(&*rig.zone, &rig.store).unwrap().repairs, [""; 0], "{context}");
+        assert_eq!(crate::plan_repair(&*rig.zone, &rig.store, Ino::ROOT).unwrap().repairs, [""; 0], "{context}");
         assert_eq!(rig.reclaimer.scrub(BlobId::NONE, u64::MAX).unwrap().damage, [""; 0]);
         writable[0].1.files.keys().for_each(|ino| rig.unlink(*ino).unwrap());
         (1..writable.len()).for_each(|id| rig.remove_branch(id as u64));

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use nexus_kernel::command::{KEPT_RANGES_VERSION, Patch, PatchInode, PatchName, Piece};
+use nexus_kernel::command::{Patch, PatchInode, PatchName, Piece};
 use nexus_kernel::fs::Caller;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::{Error, FileId, Ino, NexusFs, Result};
@@ -206,7 +206,6 @@ impl Plan<'_> {
         let our_view = &self.sides.ours.view;
         if let Some(ours) = ours
             && extents.len() > MAX_REPLACED_EXTENTS
-            && our_view.zone.command_version() >= KEPT_RANGES_VERSION
         {
             let difference = kept::difference(&our_view.located_extents(ours)?, &view.locate(&extents)?, &extents);
             pieces = difference.kept;

@@ -9,7 +9,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use nexus_content::checksum_transfer;
 use nexus_kernel::util::worker::Stop;
@@ -92,11 +91,6 @@ impl Backups {
     /// The age of the newest backup in seconds.
     pub fn age_s(&self) -> Option<u64> {
         Some(u64::try_from(self.clock.correct(self.root.now()).sec - self.newest()?.sec).unwrap_or(0))
-    }
-
-    /// Sets how long a backup is kept after the next one was made.
-    pub fn set_keep_time(&self, time: Duration) -> Result<()> {
-        self.set_keep_policy(KeepPolicy::all_for(time.as_secs()))
     }
 
     /// Sets which earlier backups are kept.

@@ -94,7 +94,7 @@ impl Connector {
                 ));
             }
             Some(_) => {}
-            None => super::try_changes_with(dir.path(), &store.place, fencing)?,
+            None => super::try_changes(dir.path(), &store.place, fencing)?,
         }
         // The volume's own fencing option applies only to its default store.
         let config = Config { options: if fencing { FENCING } else { NO_FENCING }.to_owned(), ..self.config.clone() };

@@ -308,7 +308,7 @@ pub fn check_new(config: &Config) -> Result<()> {
     check_not_of_zone(location, owner.as_deref())?;
     match owner {
         None => {
-            try_changes_with(&config.data, location, chosen_fencing(config).unwrap_or(true))?;
+            try_changes(&config.data, location, chosen_fencing(config).unwrap_or(true))?;
             created.keep();
             Ok(())
         }
@@ -350,26 +350,17 @@ pub fn failed_at(dir: &Path, location: &StoreLocation, error: nexus_kernel::Erro
     Error::kernel(dir, format!("use the store {}", location.url), error)
 }
 
-/// Checks that an unclaimed store accepts writes and honours conditional writes.
-pub fn try_changes(dir: &Path, location: &StoreLocation) -> Result<()> {
-    try_changes_with(dir, location, true)
-}
-
 /// Checks that an unclaimed store accepts writes and, with `fencing`, that it honours conditional writes.
-pub(crate) fn try_changes_with(dir: &Path, location: &StoreLocation, fencing: bool) -> Result<()> {
+pub(crate) fn try_changes(dir: &Path, location: &StoreLocation, fencing: bool) -> Result<()> {
     let failed = |error| failed_at(dir, location, error);
     let store = CloudStore::open(&location.url, &options(location)?).map_err(failed)?;
     let word = random_u64().map_err(|error| Error::io("read random numbers", error))?;
     store.with_fencing(fencing).try_changes(&format!("{word:016x}")).map_err(failed)
 }
 
-/// Tests every operation that a volume needs from a store, and leaves nothing behind.
-pub fn probe(location: &StoreLocation) -> Result<Vec<ProbeStep>> {
-    probe_with(location, true)
-}
-
-/// Runs the tests of [`probe`]; without `fencing`, the service need not support conditional writes.
-pub fn probe_with(location: &StoreLocation, fencing: bool) -> Result<Vec<ProbeStep>> {
+/// Tests every operation that a volume needs from a store, and leaves nothing behind. Without `fencing`, the service need
+/// not support conditional writes.
+pub fn probe(location: &StoreLocation, fencing: bool) -> Result<Vec<ProbeStep>> {
     let failed = |error| Error::Kernel { what: format!("use the store {}", location.url), error };
     let store = CloudStore::open(&location.url, &options(location)?).map_err(failed)?;
     let word = random_u64().map_err(|error| Error::io("read random numbers", error))?;

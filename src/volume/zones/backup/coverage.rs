@@ -5,7 +5,6 @@
 
 use std::ops::ControlFlow;
 
-use nexus_kernel::command::ZONE_CONTENT_VERSION;
 use nexus_kernel::query::history::read;
 use nexus_kernel::{Command, Result, Table, Zone, model};
 use nexus_zone::cluster::node::{JoinedZone, Probe, ZoneReport};
@@ -76,8 +75,7 @@ pub(super) fn accept_end(joined: &JoinedZone) -> Result<()> {
 
 /// The warning about a zone that had backups, for a node that makes none of it.
 pub(super) fn condition(joined: &JoinedZone, report: &ZoneReport) -> Result<Option<Condition>> {
-    // A member of release 0.2.0 backs a zone up without saying so.
-    if report.removed || report.commands < ZONE_CONTENT_VERSION {
+    if report.removed {
         return Ok(None);
     }
     let mut causes = Vec::new();

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use nexus_kernel::command::ZONE_CONTENT_VERSION;
 use nexus_kernel::ports::metastore::Key;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{BlobId, ContentStore, Error, Result, Table};
@@ -145,8 +144,7 @@ impl Tracked {
     fn prepare_once(&mut self, round: &mut Round<'_>) -> Result<Prepared> {
         let joined = self.zone.clone().ok_or_else(|| Error::Unavailable("it has failed to open".to_owned()))?;
         let zone = joined.zone().clone();
-        let has_old_members = zone.replica().command_version() < ZONE_CONTENT_VERSION;
-        let quality = if has_old_members { Quality::Doubtful } else { Quality::Good };
+        let quality = if zone.replica().announcements().may_have_zeros() { Quality::Doubtful } else { Quality::Good };
         if quality > self.quality {
             // This node's replicas may have the same zeros, and their own check comes a little later.
             distrust_zeros(&joined);

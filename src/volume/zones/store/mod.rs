@@ -30,7 +30,6 @@ mod zone_store;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use nexus_drivers::object_store::Predecessor;
 use nexus_errors::{CodedError, CodedResult, error};
@@ -86,11 +85,6 @@ impl ZoneStores<'_> {
     pub fn set(&self, joined: &Arc<JoinedZone>, store: &NewZoneStore) -> Result<()> {
         self.zones.engine.check_writable()?;
         self.switch_to(joined, store).map_err(|error| refused(joined, error))
-    }
-
-    /// Sets how long a backup is kept after the next one was made.
-    pub fn set_keep_time(&self, joined: &Arc<JoinedZone>, time: Duration) -> Result<()> {
-        self.set_keep_policy(joined, &KeepPolicy::all_for(time.as_secs()))
     }
 
     /// Sets which earlier backups are kept.
@@ -278,7 +272,6 @@ impl ZoneStores<'_> {
         check_has_files(joined)?;
         let zone = joined.zone();
         zone.be_current(ReadSet::Anything)?;
-        zone.settings().check_store_support()?;
         let location = self.complete(&new.location)?;
         let old = read(&**zone, |state| SETTING.get(state))?;
         let setting = match &old {

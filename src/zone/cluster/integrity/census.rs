@@ -102,13 +102,6 @@ pub(crate) struct Holder {
     pub client: Option<PeerClient>,
 }
 
-impl Holder {
-    /// Whether it runs a release before 0.3.0, which neither lists its own blobs nor fetches missing copies.
-    pub fn is_released_build(&self) -> bool {
-        self.client.is_some() && self.health.inventory_version == 0
-    }
-}
-
 /// The copies of one blob.
 pub(crate) struct BlobCopies {
     pub blob: BlobId,
@@ -283,7 +276,7 @@ impl Counter<'_> {
                 continue;
             };
             let client = Some(joined.links().client(*id, about)?);
-            holders.push(Holder { id: *id, writer: about.writer, health: health.unwrap_or_default(), client });
+            holders.push(Holder { id: *id, writer: about.writer, health: *health, client });
         }
         Ok(Counter { joined, others, holders, absent })
     }
@@ -335,10 +328,7 @@ impl Counter<'_> {
                 failed.insert(holder.id);
                 continue;
             };
-            for (blob, mut ranges) in blobs.iter().zip(held) {
-                if holder.is_released_build() && holder.writer == blob.origin().0 {
-                    ranges = Ranges::of(0..u64::MAX);
-                }
+            for (blob, ranges) in blobs.iter().zip(held) {
                 found.entry(*blob).or_default().insert(holder.id, ranges);
             }
         }

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::command::ZONE_CONTENT_VERSION;
 use nexus_kernel::{Command, Error, Result, Zone, model};
 use parking_lot::Mutex;
 
@@ -72,7 +71,7 @@ impl Comparison {
         let Some(own) = state.own else { return false };
         state.others.retain(|id, _| probes.contains_key(id));
         for (id, probe) in probes {
-            if let Some(Probe::Reachable(Some(health))) = probe
+            if let Some(Probe::Reachable(health)) = probe
                 && health.digest_index == own.index
             {
                 state.others.insert(*id, health.digest);
@@ -119,9 +118,6 @@ pub enum Verdict {
 
 /// Compares the states of all data members now, which must all respond. Must not be called from an async task.
 pub fn compare(joined: &JoinedZone) -> Result<Verdict> {
-    if joined.zone().replica().command_version() < ZONE_CONTENT_VERSION {
-        return Err(Error::Unavailable("some members cannot compare their states: upgrade them to 0.3.0".into()));
-    }
     let first_index = joined.zone().replica().applied() + 1;
     request(joined)?;
     let until = Instant::now() + CHECK_TIMEOUT;
@@ -175,7 +171,7 @@ fn is_due(joined: &JoinedZone, has_asked: bool) -> Result<bool> {
     let zone = joined.zone();
     let is_alone = other_data_members(joined).is_empty() && !joined.integrity.digests.is_diverged();
     let can_ask = joined.has_vote() && zone.group().status().leader.is_some() && !joined.is_removed();
-    if is_alone || !can_ask || zone.replica().command_version() < ZONE_CONTENT_VERSION {
+    if is_alone || !can_ask {
         return Ok(false);
     }
     if !has_asked {
@@ -209,7 +205,7 @@ mod tests {
     /// Reports the digests of members 1, 2, and so on.
     fn observe(comparison: &Comparison, digests: &[(u64, u64)]) {
         let probe = |&(digest_index, digest): &(u64, u64)| {
-            Probe::Reachable(Some(PeerHealth { digest_index, digest, ..PeerHealth::default() }))
+            Probe::Reachable(PeerHealth { digest_index, digest, ..PeerHealth::default() })
         };
         let probes: Vec<Probe> = digests.iter().map(probe).collect();
         comparison.observe(&(1..).map(MemberId).zip(probes.iter().map(Some)).collect());

@@ -38,9 +38,7 @@ impl Presence {
             let before = state.members.get(id).copied();
             let after = match (probe, before) {
                 (None, _) => continue,
-                (Some(Probe::Reachable(health)), _) => {
-                    Seen::Present { inventory_version: health.map_or(0, |health| health.inventory_version) }
-                }
+                (Some(Probe::Reachable(health)), _) => Seen::Present { inventory_version: health.inventory_version },
                 (_, None | Some(Seen::Present { .. })) => Seen::Silent { since: now },
                 (_, Some(Seen::Silent { since })) if now.duration_since(since) < GONE_AFTER => continue,
                 (_, Some(Seen::Silent { .. } | Seen::Gone)) => Seen::Gone,
@@ -78,7 +76,7 @@ mod tests {
         let presence = Presence::default();
         let start = Instant::now();
         let member = MemberId(2);
-        let up = |inventory_version| Probe::Reachable(Some(PeerHealth { inventory_version, ..PeerHealth::default() }));
+        let up = |inventory_version| Probe::Reachable(PeerHealth { inventory_version, ..PeerHealth::default() });
         let down = Probe::Unreachable("refused".to_owned());
         let is_due = |probe: &Probe, after| presence.observe(&[(member, Some(probe))].into(), start + after);
         assert!(is_due(&up(7), Duration::ZERO));

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
-use nexus_kernel::command::ZONE_CONTENT_VERSION;
 use nexus_kernel::model::BlobLocator;
 use nexus_kernel::query::scan::{BlobExtent, blob_extents};
 use nexus_kernel::{BlobId, Error, Ino, Result};
@@ -46,7 +45,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         tokio::time::sleep(TICK).await;
         heartbeat::wait_while_quiescent(&zone).await;
         let Some(joined) = zone.upgrade() else { return };
-        let has_released_member = joined.zone().replica().command_version() < ZONE_CONTENT_VERSION;
+        let has_released_member = joined.zone().replica().announcements().may_have_zeros();
         let is_checked = joined.integrity.dir.join(REPLICAS_CHECKED).exists();
         if !joined.has_vote() || has_released_member != is_checked {
             continue;
@@ -142,7 +141,7 @@ fn check(joined: &JoinedZone, blob: BlobId, doubtful: &Ranges) -> Result<()> {
     let Some((id, about)) = writer else { return Ok(()) };
     let client = joined.links().client(id, &about)?;
     let unreachable = |error: CallError| Error::Unavailable(error.to_string());
-    if joined.block_on(client.health(TIMEOUT)).map_err(unreachable)?.is_some_and(|health| health.withheld_bytes > 0) {
+    if joined.block_on(client.health(TIMEOUT)).map_err(unreachable)?.withheld_bytes > 0 {
         return Err(Error::Unavailable("its writer withholds content".into()));
     }
     let served = joined.block_on(client.kept_content(&[blob], TIMEOUT)).map_err(unreachable)?.pop().unwrap_or_default();

@@ -100,7 +100,7 @@ pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
             Ok(Err(error)) => tracing::warn!("cannot announce this node's new addresses to zone {name} yet: {error}"),
             Err(_) => return,
         }
-        // Back off, because a leader from before 0.1.0 (de83ad5) ignores the announcement.
+        // Back off, because the leader may be unable to act on it for a long time.
         pause = (pause * 2).min(MAX_BACKOFF);
     }
 }

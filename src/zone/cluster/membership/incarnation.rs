@@ -22,7 +22,7 @@ use crate::cluster::node::JoinedZone;
 use crate::cluster::pki::ZoneId;
 use crate::cluster::raft::{Member, MemberId, Membership, Role};
 use crate::cluster::rpc::links::ClientLinks;
-use crate::cluster::rpc::{CallError, PeerClient, RpcError};
+use crate::cluster::rpc::{CallError, PeerClient};
 
 /// How long to wait for the other members before opening the zone without their answer. TCP and TLS take a round
 /// trip each before the request.
@@ -69,8 +69,6 @@ async fn ask(joined: Arc<JoinedZone>, peer: MemberId, about: Member) {
         loop {
             match client.greet(joined.incarnations().ids(), &[], CHECK_TIMEOUT).await {
                 Ok(is_continuation) => return Some(is_continuation),
-                // The peer is from before 0.1.0 (de83ad5), without this RPC.
-                Err(CallError::Refused(RpcError::Invalid(_))) => return Some(true),
                 Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
@@ -151,7 +149,6 @@ impl PeerIncarnations {
         };
         let requests = others.chain([(me, own)]).filter(|(_, other)| !is_silent(other)).map(|(id, other)| async move {
             let client = links.client(id, other).ok()?;
-            // An error is ignored: the peer may be from before 0.1.0 (de83ad5), without this RPC.
             let reply = client.greet(incarnations, addresses, GREET_TIMEOUT).await;
             if let Err(CallError::Unreachable(_) | CallError::TimedOut) = reply {
                 self.silent.lock().insert(other.addresses.clone(), Instant::now());

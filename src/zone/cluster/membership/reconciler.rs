@@ -131,7 +131,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
 async fn connects_both_ways(joined: &JoinedZone, id: MemberId, about: &Member) -> bool {
     let Ok(client) = joined.links().client(id, about) else { return false };
     let Ok(health) = client.health(SUCCESSOR_TIMEOUT).await else { return false };
-    health.is_none_or(|health| !health.cannot_reach_caller)
+    !health.cannot_reach_caller
 }
 
 /// Returns whether `next` can take over promptly and is not about to leave.

@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt};
-use nexus_kernel::command::known_version;
+use futures_util::StreamExt;
 use nexus_kernel::model::{self, LockSession, keys};
 use nexus_kernel::query::history;
 use nexus_kernel::{BlobId, Command, Error, Ino, ReadSet, Result, Table, Zone};
@@ -21,7 +20,7 @@ use crate::cluster::membership::{address_update, incarnation, removal_detection}
 use crate::cluster::pki::proofs::Secrets;
 use crate::cluster::pki::{self, Fingerprint, Invite, ZoneCa, ZoneId};
 use crate::cluster::raft::{
-    AppliedState, MemberId, Position, ProcessId, QuiesceOffer, Vote, WITNESS_VERSION, version_key,
+    ASSUMED, AppliedState, MemberId, OLDEST_PEER_VERSION, Position, ProcessId, QuiesceOffer, Vote, too_old, version_key,
 };
 use crate::cluster::replication::serving::{self, Gaps};
 use crate::cluster::replication::{Part, Ranges, room};
@@ -95,6 +94,7 @@ impl PeerAuthorizer for ZoneNode {
             Ok(known || !any)
         });
         match admitted || !was_member && has_proof && removal_detection::accepts_unknown_peer(&joined, caller.member) {
+            true if joined.zone().replica().announcements().of(caller.member) == Some(ASSUMED) => Admission::IfUpgraded,
             true => Admission::Member,
             false if was_member => Admission::Revoked,
             false => Admission::Unknown,
@@ -248,12 +248,12 @@ impl Peer for ZoneNode {
         })
     }
 
-    fn health(&self, caller: Caller) -> RpcFuture<'_, Option<rpc::PeerHealth>> {
+    fn health(&self, caller: Caller) -> RpcFuture<'_, rpc::PeerHealth> {
         Box::pin(async move {
             let joined = self.find_zone(caller.zone)?;
             let cannot_reach_caller = !probe::call_back(&joined, caller.member).await;
             let health = tokio::task::block_in_place(|| self.own_health(&joined)).map_err(|error| refused(&error))?;
-            Ok(Some(rpc::PeerHealth { cannot_reach_caller, ..health }))
+            Ok(rpc::PeerHealth { cannot_reach_caller, ..health })
         })
     }
 
@@ -334,19 +334,9 @@ impl Peer for ZoneNode {
         &self,
         caller: Caller,
         range: BlobRange,
-    ) -> RpcFuture<'_, BoxStream<std::result::Result<Bytes, rpc::RpcError>>> {
-        Box::pin(async move {
-            let pieces = serving::stream(self.zone_for_caller(&caller)?, range, Gaps::Refuse)?;
-            Ok(Box::pin(pieces.map_ok(|piece| piece.bytes)) as BoxStream<_>)
-        })
-    }
-
-    fn fetch_padded(
-        &self,
-        caller: Caller,
-        range: BlobRange,
+        gaps: Gaps,
     ) -> RpcFuture<'_, BoxStream<std::result::Result<Padded, rpc::RpcError>>> {
-        Box::pin(async move { serving::stream(self.zone_for_caller(&caller)?, range, Gaps::Pad) })
+        Box::pin(async move { serving::stream(self.zone_for_caller(&caller)?, range, gaps) })
     }
 
     fn fetch_state(&self, caller: Caller) -> RpcFuture<'_, BoxStream<std::result::Result<Bytes, rpc::RpcError>>> {
@@ -425,6 +415,9 @@ impl ZoneNode {
     fn admit_member(&self, joined: &JoinedZone, request: &JoinRequest) -> std::result::Result<Joined, rpc::RpcError> {
         let denied = |why: &str| rpc::RpcError::Denied(why.to_owned());
         let failed = |error: Error| refused(&error);
+        if request.commands < OLDEST_PEER_VERSION {
+            return Err(denied(&too_old("the joining node")));
+        }
         let zone = joined.zone();
         // A member that has just been removed may not have heard of it.
         zone.be_current(ReadSet::Anything).map_err(|error| {
@@ -464,38 +457,14 @@ impl ZoneNode {
         if is_for_witness && !request.member.witness {
             return Err(denied("the invitation is for a witness: `nexus-fuse join INVITATION --witness`"));
         }
-        if request.member.witness && zone.replica().command_version() < WITNESS_VERSION {
-            return Err(denied("some members of the zone do not support witnesses: upgrade them to 0.1.0 or later"));
-        }
-        if let Some(setting) = zone.settings().get().unsupported_by(request.commands) {
-            return Err(denied(&format!(
-                "the zone uses {setting}, which the joining node's command version {} does not support: it must be \
-                 upgraded first, to {}",
-                request.commands,
-                env!("CARGO_PKG_VERSION")
-            )));
-        }
         if joined.store_writer() == Some(request.member.writer) {
             return Err(denied("the joining volume has the writer id of the zone's store: join with another volume"));
-        }
-        let mut used = zone.replica().command_version().min(known_version());
-        // A witness does not know which features the zone uses.
-        if !joined.is_witness() {
-            used = used.min(history::read(&**zone, nexus_kernel::machine::required_version).map_err(failed)?);
-        }
-        if request.commands < used {
-            return Err(denied(&format!(
-                "the zone uses command version {used}, but the joining node supports only up to {}: it must be \
-                 upgraded first, to {}",
-                request.commands,
-                env!("CARGO_PKG_VERSION")
-            )));
         }
         let ca = ca.ok_or_else(|| refused(&Error::NotFound))?;
         let ca = ZoneCa::from_pem(&ca).map_err(|error| rpc::RpcError::Unavailable(error.to_string()))?;
         let id = MemberId(u64::from_be_bytes(super::random().map_err(failed)?));
         let secrets = Secrets::here(zone.replica()).map_err(failed)?;
-        let certificate = ca.sign_with_proofs(&request.csr, id, |key| secrets.prove(id, key), &*self.parts.clock);
+        let certificate = ca.sign(&request.csr, id, |key| secrets.prove(id, key), &*self.parts.clock);
         let certificate = certificate.map_err(|error| rpc::RpcError::Invalid(error.to_string()))?;
         // The compare-and-swap makes the token single-use, even for concurrent joins.
         let used = Command::CompareSys { key, expect: Some(invite.to_vec()), value: None };

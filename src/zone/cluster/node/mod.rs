@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use catch_up::{NotCaughtUp, STALL_TIMEOUT};
 use failed::OpenError;
-use nexus_kernel::command::known_version;
+use nexus_kernel::command::COMMAND_VERSION;
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Metastore, Result, Zone, ZoneIndex};
 use parking_lot::{Mutex, RwLock};
@@ -46,7 +46,7 @@ use crate::cluster::membership::{incarnation, reconciler, removal_checks, standb
 use crate::cluster::pki::{Fingerprint, Invite, NodeKey, Token, ZoneCa, ZoneId, check_name};
 use crate::cluster::raft::{
     Flusher, GroupConfig, GroupLog, Listener, Member, MemberId, Membership, Metastores, ProcessId, RaftZoneConfig,
-    ReplicaConfig, Role, SharedMemory, WITNESS_VERSION, version_key,
+    ReplicaConfig, Role, SharedMemory, version_key,
 };
 use crate::cluster::replication::ReplicaStore;
 use crate::cluster::replication::room::{JoinSpace, Room};
@@ -425,7 +425,7 @@ impl ZoneNode {
         let clock = &*self.parts.clock;
         let issue = || {
             let (ca, key) = (ZoneCa::create(zone, clock)?, NodeKey::create()?);
-            let certificate = ca.sign(&key.csr()?, member, clock)?;
+            let certificate = ca.sign(&key.csr()?, member, |_| Default::default(), clock)?;
             Ok((ca, key, certificate))
         };
         let (ca, key, certificate) = issue().map_err(|error| bad_identity(&error))?;
@@ -445,7 +445,7 @@ impl ZoneNode {
             (CA_KEY.to_owned(), nexus_kernel::model::encode(&ca.to_pem())?.to_vec()),
             (NAME_KEY.to_owned(), nexus_kernel::model::encode(&name.to_owned())?.to_vec()),
             (pin_key(member), nexus_kernel::model::encode(&key.fingerprint().0)?.to_vec()),
-            (version_key(member), nexus_kernel::model::encode(&known_version())?.to_vec()),
+            (version_key(member), nexus_kernel::model::encode(&COMMAND_VERSION)?.to_vec()),
             (member_key(member), self.member_record(&certificate)?),
         ];
         if within.is_some() {
@@ -485,10 +485,6 @@ impl ZoneNode {
 
     /// Creates a single-use invitation that only a witness can redeem.
     pub fn invite_witness(&self, joined: &JoinedZone, ttl: Duration) -> Result<Invite> {
-        if joined.zone().replica().command_version() < WITNESS_VERSION {
-            let why = "some members of the zone do not support witnesses: upgrade them to 0.1.0 or later";
-            return Err(Error::Unavailable(why.into()));
-        }
         let invite = self.invite(joined, ttl)?;
         let key = witness_invite_key(&invite.token.hash());
         joined.zone().propose(&Command::SetSys { key, value: Some(vec![1]) })?;
@@ -543,6 +539,13 @@ impl ZoneNode {
         let joined = self.start(index, &files)?;
         joined.joining().set_members(membership.members);
         self.finish_join(&joined)?;
+        // Only the zone's state tells which releases its members run.
+        if let Err(refusal @ Error::Unavailable(_)) = joined.zone().proposals.await_upgrade() {
+            if let Err(error) = self.leave(&joined, LastCopies::Keep) {
+                tracing::warn!("cannot leave zone {} again: {error}", joined.name());
+            }
+            return Err(refusal);
+        }
         Ok(joined)
     }
 
@@ -554,8 +557,7 @@ impl ZoneNode {
                 self.forget(joined)?;
                 format!(
                     "no member of the zone could connect to this node at {}: make it reachable or advertise another \
-                     address (`nexus-fuse mount --advertise`), then join with a new invitation. To join from behind NAT, upgrade \
-                     all members to 0.4.0 or later, or use a remote mount (`nexus-fuse mount --server`)",
+                     address (`nexus-fuse mount --advertise`), then join with a new invitation",
                     self.addresses().join(", ")
                 )
             }
@@ -598,14 +600,9 @@ impl ZoneNode {
         reconciler::remove(joined, member)
     }
 
-    /// Leaves a zone and deletes this node's copy of it. The other members continue. Fails if this node may have the
-    /// last copy of any content.
-    pub fn leave(&self, joined: &Arc<JoinedZone>) -> Result<()> {
-        self.leave_with(joined, LastCopies::Keep)
-    }
-
-    /// Leaves a zone as [`ZoneNode::leave`] does, and treats last copies as given.
-    pub fn leave_with(&self, joined: &Arc<JoinedZone>, last_copies: LastCopies) -> Result<()> {
+    /// Leaves a zone and deletes this node's copy of it. The other members continue. With [`LastCopies::Keep`], fails if
+    /// this node may have the last copy of any content.
+    pub fn leave(&self, joined: &Arc<JoinedZone>, last_copies: LastCopies) -> Result<()> {
         if last_copies == LastCopies::Keep {
             removal_checks::check_not_diverged(joined)?;
         }

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::ZoneNode;
 use super::joined::JoinedZone;
-use crate::cluster::raft::{Member, MemberId, Role, is_in_contact};
+use crate::cluster::raft::{Member, MemberId, Role, is_in_contact, too_old};
 use crate::cluster::replication::room::{self, Urgency};
 use crate::cluster::rpc::links::ClientLinks;
 use crate::cluster::rpc::{CallError, PeerHealth};
@@ -37,8 +37,8 @@ const MAX_AGE: Duration = Duration::from_secs(5);
 /// The result of probing a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Probe {
-    /// It responded. 0.1.0 (de83ad5) does not report its health.
-    Reachable(Option<PeerHealth>),
+    /// It responded.
+    Reachable(PeerHealth),
     /// It did not respond, or refused this node, for this reason.
     Unreachable(String),
 }
@@ -111,7 +111,7 @@ impl ZoneNode {
 /// the members, so it must not be called from a task.
 pub fn is_quorum_stalled(joined: &JoinedZone) -> bool {
     let probes = joined.block_on(probe_others(joined));
-    let is_stalled = |probe: &Probe| matches!(probe, Probe::Reachable(Some(health)) if health.is_stalled);
+    let is_stalled = |probe: &Probe| matches!(probe, Probe::Reachable(health) if health.is_stalled);
     let takes_entries =
         |id: &&MemberId| probes.get(id).is_none_or(|probe| matches!(probe, Probe::Reachable(_)) && !is_stalled(probe));
     let voters = joined.zone().group().status().membership.voters;
@@ -177,7 +177,7 @@ pub(crate) async fn probe_others(joined: &JoinedZone) -> BTreeMap<MemberId, Prob
     let results = join_all(others.map(async |(id, about)| (*id, probe(joined.links(), *id, about).await))).await;
     let results: BTreeMap<MemberId, Probe> = results.into_iter().collect();
     let is_short =
-        |probe: &Probe| matches!(probe, Probe::Reachable(Some(health)) if health.refuses_copies || health.disk_full);
+        |probe: &Probe| matches!(probe, Probe::Reachable(health) if health.refuses_copies || health.disk_full);
     joined.copies().inline_policy().set_space_short(room::shortage(joined).is_some() || results.values().any(is_short));
     joined.copies().observe(&results);
     joined.integrity.observe(joined, &results);
@@ -200,6 +200,7 @@ pub(crate) async fn probe(links: &ClientLinks, id: MemberId, about: &Member) -> 
         }
     }
     match result {
+        Ok(_) | Err(CallError::Protocol(_)) if links.seems_old(id) => Probe::Unreachable(too_old("it")),
         Ok(health) => Probe::Reachable(health),
         Err(CallError::Unreachable(why)) => Probe::Unreachable(why),
         Err(CallError::TimedOut) => Probe::Unreachable(format!("no response within {} s", TIMEOUT.as_secs())),

@@ -142,13 +142,9 @@ impl ZoneCa {
     ///
     /// Only the request's public key is used. It must be Ed25519 and must have signed the request. The caller is
     /// responsible for authorising the requester.
-    pub fn sign(&self, csr: &[u8], member: MemberId, clock: &dyn Clock) -> Result<Vec<u8>, PkiError> {
-        self.sign_with_proofs(csr, member, |_| MembershipProofs::default(), clock)
-    }
-
-    /// Issues a certificate like [`ZoneCa::sign`], with membership proofs in the subject's organizational unit. `prove`
-    /// computes them from the fingerprint of the request's key.
-    pub fn sign_with_proofs(
+    ///
+    /// `prove` computes membership proofs, for the subject's organizational unit, from the fingerprint of that key.
+    pub fn sign(
         &self,
         csr: &[u8],
         member: MemberId,
@@ -440,7 +436,7 @@ mod tests {
         let key = NodeKey::create().unwrap();
         let key = NodeKey::from_pem(&key.to_pem()).unwrap();
         // The CA parsed from PEM issues certificates that verify against the original.
-        let der = again.sign(&key.csr().unwrap(), MemberId(7), &*clock).unwrap();
+        let der = again.sign(&key.csr().unwrap(), MemberId(7), |_| Default::default(), &*clock).unwrap();
         let identity = key.identity(&der, ca.certificate(), &*clock).unwrap();
         let expected = PeerCertificate {
             vouchers: MembershipProofs::default(),
@@ -457,7 +453,7 @@ mod tests {
         assert!(!expected.is_due(clock.now()));
         clock.advance(1);
         assert!(expected.is_due(clock.now()));
-        let renewed = ca.sign(&key.csr().unwrap(), MemberId(7), &*clock).unwrap();
+        let renewed = ca.sign(&key.csr().unwrap(), MemberId(7), |_| Default::default(), &*clock).unwrap();
         let renewed = key.identity(&renewed, ca.certificate(), &*clock).unwrap();
         assert_eq!((renewed.certificate().member, renewed.certificate().key), (MemberId(7), expected.key));
         assert_ne!(renewed.certificate().fingerprint, expected.fingerprint);
@@ -476,7 +472,7 @@ mod tests {
         let twin = ZoneCa::create(ZoneId([1; 16]), &*clock).unwrap();
         let other = ZoneCa::create(ZoneId([2; 16]), &*clock).unwrap();
         let key = NodeKey::create().unwrap();
-        let der = ca.sign(&key.csr().unwrap(), MemberId(7), &*clock).unwrap();
+        let der = ca.sign(&key.csr().unwrap(), MemberId(7), |_| Default::default(), &*clock).unwrap();
         for wrong in [&twin, &other] {
             assert!(PeerCertificate::verify(&der, wrong.certificate(), &*clock).is_err());
         }
@@ -499,17 +495,23 @@ mod tests {
         greedy.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         greedy.serial_number = None;
         let csr = greedy.serialize_request(&key).unwrap().der().to_vec();
-        let der = ca.sign(&csr, MemberId(9), &*clock).unwrap();
+        let der = ca.sign(&csr, MemberId(9), |_| Default::default(), &*clock).unwrap();
         let parsed = PeerCertificate::verify(&der, ca.certificate(), &*clock).unwrap();
         assert_eq!(parsed.member, MemberId(9));
         assert!(!parse_certificate(&der).unwrap().is_ca());
         let p256 = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let csr = CertificateParams::default().serialize_request(&p256).unwrap().der().to_vec();
-        assert_eq!(ca.sign(&csr, MemberId(9), &*clock), Err(PkiError::Request("its key is not Ed25519".into())));
+        assert_eq!(
+            ca.sign(&csr, MemberId(9), |_| Default::default(), &*clock),
+            Err(PkiError::Request("its key is not Ed25519".into()))
+        );
         let mut forged = NodeKey::create().unwrap().csr().unwrap();
         *forged.last_mut().unwrap() ^= 1;
-        assert!(matches!(ca.sign(&forged, MemberId(9), &*clock), Err(PkiError::Request(_))));
+        assert!(matches!(ca.sign(&forged, MemberId(9), |_| Default::default(), &*clock), Err(PkiError::Request(_))));
         let long = [NodeKey::create().unwrap().csr().unwrap(), vec![0]].concat();
-        assert_eq!(ca.sign(&long, MemberId(9), &*clock), Err(PkiError::Request("it has trailing data".into())));
+        assert_eq!(
+            ca.sign(&long, MemberId(9), |_| Default::default(), &*clock),
+            Err(PkiError::Request("it has trailing data".into()))
+        );
     }
 }

@@ -87,8 +87,7 @@ fn sign(
     let Some(ca) = ca.filter(|_| pinned) else { return Ok(None) };
     let (member, secrets) = (files.record.member, Secrets::here(replica)?);
     let issue = || {
-        let der =
-            ZoneCa::from_pem(&ca)?.sign_with_proofs(&key.csr()?, member, |key| secrets.prove(member, key), clock)?;
+        let der = ZoneCa::from_pem(&ca)?.sign(&key.csr()?, member, |key| secrets.prove(member, key), clock)?;
         Ok((key.identity(&der, &files.ca, clock)?, der))
     };
     issue().map(Some).map_err(|error: PkiError| Error::Io(error.to_string()))

@@ -1,9 +1,11 @@
-//! A manual clock for the PKI and RPC tests.
+//! A manual clock and old handshakes, for tests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use nexus_kernel::{Clock, Timestamp};
+
+use crate::cluster::raft::MemberId;
 
 /// A clock that moves only when it is advanced.
 pub(crate) struct TestClock(AtomicI64);
@@ -23,3 +25,6 @@ impl Clock for TestClock {
         Timestamp { sec: self.0.load(Ordering::SeqCst), nsec: 0 }
     }
 }
+
+/// The members whose handshakes look like those of release 0.5.0 and its predecessors.
+pub(crate) static UNMARKED: parking_lot::Mutex<Vec<MemberId>> = parking_lot::Mutex::new(Vec::new());

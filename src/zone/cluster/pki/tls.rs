@@ -19,8 +19,26 @@ use rustls::{
 use super::certificates::{NodeIdentity, PeerCertificate};
 use super::identity::{Fingerprint, ZoneId};
 
-/// The only accepted application protocol, HTTP/2.
-const ALPN: &[u8] = b"h2";
+/// The application protocol by which the releases after 0.5.0 know each other. It is HTTP/2 under another name.
+const MARKED_ALPN: &[u8] = b"nexus-h2";
+/// The application protocol of release 0.5.0 and its predecessors.
+const PLAIN_ALPN: &[u8] = b"h2";
+
+/// Whether the other end of a connection has shown that its release is later than 0.5.0.
+pub(crate) fn is_marked(session: &rustls::CommonState) -> bool {
+    session.alpn_protocol() == Some(MARKED_ALPN)
+}
+
+/// The application protocols of a member, by preference.
+fn protocols(identity: &NodeIdentity) -> Vec<Vec<u8>> {
+    #[cfg(test)]
+    if super::testing::UNMARKED.lock().contains(&identity.certificate().member) {
+        return vec![PLAIN_ALPN.to_vec()];
+    }
+    #[cfg(not(test))]
+    let _ = identity;
+    vec![MARKED_ALPN.to_vec(), PLAIN_ALPN.to_vec()]
+}
 
 /// Builds the server configuration for one zone. A client certificate is optional, but must be from the zone's CA.
 pub(crate) fn server(identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> Result<ServerConfig, Error> {
@@ -34,7 +52,7 @@ pub(crate) fn server(identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> Result<
         .with_protocol_versions(&[&version::TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)?;
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = protocols(identity);
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
@@ -49,7 +67,7 @@ pub(crate) fn client(identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> Result<
         .with_protocol_versions(&[&version::TLS13])?
         .with_webpki_verifier(verifier)
         .with_client_auth_cert(chain, key)?;
-    Ok(finish(config))
+    Ok(finish(config, protocols(identity)))
 }
 
 /// Builds the client configuration for a non-member. It presents no certificate, and trusts any member certified by the
@@ -61,7 +79,7 @@ pub(crate) fn anonymous(zone: ZoneId, ca: Fingerprint, clock: &Arc<dyn Clock>) -
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Pinned { zone, ca, provider }))
         .with_no_client_auth();
-    Ok(finish(config))
+    Ok(finish(config, vec![PLAIN_ALPN.to_vec()]))
 }
 
 /// Verifies that `ca` signed a member's certificate, and that it is currently valid.
@@ -80,8 +98,8 @@ pub(crate) fn server_name(name: &str) -> Result<ServerName<'static>, Error> {
     ServerName::try_from(name.to_owned()).map_err(|error| Error::General(error.to_string()))
 }
 
-fn finish(mut config: ClientConfig) -> ClientConfig {
-    config.alpn_protocols = vec![ALPN.to_vec()];
+fn finish(mut config: ClientConfig, protocols: Vec<Vec<u8>>) -> ClientConfig {
+    config.alpn_protocols = protocols;
     config.resumption = rustls::client::Resumption::disabled();
     config
 }

@@ -1,13 +1,11 @@
 //! [`InlineContent`]: small content that travels in the log entry of its commands, so that one round commits both.
 //!
 //! The content is no part of the replicated state. It comes first in its [`Batch`], under sequence number 0. That is below the
-//! batch's floor, so every release skips it as a duplicate, and an entry has the same effect with and without it. A member
-//! of an earlier release can therefore still join, and a witness gets the entries without their content.
+//! batch's floor, so a replica skips it as a duplicate, and an entry has the same effect with and without it.
 //!
-//! Neither of the two keeps the bytes, so their votes must not commit such an entry: see [`is_allowed`].
+//! A witness gets the entries without their content, so its vote must not commit such an entry: see [`is_allowed`].
 
 use bytes::Bytes;
-use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::model::BlobSlice;
 use nexus_kernel::{BlobId, Result};
 use serde::{Deserialize, Serialize};
@@ -77,8 +75,8 @@ pub(crate) trait InlineSink: Send + Sync {
 }
 
 /// Whether every member that can help to commit an entry also keeps its content.
-pub(crate) fn is_allowed(membership: &Membership, command_version: u8) -> bool {
-    command_version >= SAVES_VERSION && !membership.has_witness()
+pub(crate) fn is_allowed(membership: &Membership) -> bool {
+    !membership.has_witness()
 }
 
 /// Whether an encoded batch carries content. Decodes only its head.

@@ -100,7 +100,7 @@ pub struct RaftParts {
 /// A replicated zone.
 pub struct RaftZone {
     shared: Arc<Shared>,
-    pub(super) proposals: Arc<ProposalQueue>,
+    pub(crate) proposals: Arc<ProposalQueue>,
     delegate: Arc<Delegate>,
     pub(super) route: Arc<Route>,
     pub(super) behind: Arc<WriteBehindBuffer>,
@@ -430,10 +430,6 @@ impl Zone for RaftZone {
         // A replica that cannot flush can still be read.
         let _ = self.replica().checkpoint();
         self.replica().state().read_fixed(read)
-    }
-
-    fn command_version(&self) -> u8 {
-        self.replica().command_version()
     }
 
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {

@@ -40,9 +40,7 @@ impl InlinePolicy {
         if bytes > crate::or_tiny(MAX_BYTES, 16 << 10) || spans.iter().any(|span| span.blob.origin().0 != me.writer) {
             return false;
         }
-        if !inline::is_allowed(&status.membership, replica.command_version())
-            || !fits_quorum(&status.membership, replicas)
-        {
+        if !inline::is_allowed(&status.membership) || !fits_quorum(&status.membership, replicas) {
             return false;
         }
         // A write that finds no quorum should stay out of the log, where it could commit much later. An eventual zone expects

@@ -50,8 +50,6 @@ struct Triggers {
     membership_changes: u64,
     presence_changes: u64,
     inventory_version: u64,
-    /// A member that has returned to an earlier release ignores the content in entries.
-    command_version: u8,
 }
 
 impl Triggers {
@@ -61,7 +59,6 @@ impl Triggers {
             membership_changes: joined.zone().replica().membership_changes(),
             presence_changes: joined.integrity.presence.changes(),
             inventory_version: joined.integrity.inventory_version(joined),
-            command_version: joined.zone().replica().command_version(),
         }
     }
 }
@@ -249,7 +246,7 @@ impl Pass {
         let held = copies.held.clone();
         let mut fetched = Ranges::default();
         for holder in by_preference(holders, copies) {
-            if holder.writer == writer || holder.is_released_build() || holder.health.disk_full {
+            if holder.writer == writer || holder.health.disk_full {
                 continue;
             }
             if holder.health.refuses_copies {

@@ -176,7 +176,7 @@ impl Replicator {
 
     /// Takes note of a round of probes.
     pub(crate) fn observe(&self, probes: &BTreeMap<MemberId, Probe>) {
-        let is_full = |id| matches!(probes.get(id), Some(Probe::Reachable(Some(health))) if health.disk_full);
+        let is_full = |id| matches!(probes.get(id), Some(Probe::Reachable(health)) if health.disk_full);
         let members = self.data_members();
         let are_all_full = !members.is_empty() && members.iter().all(|(id, _)| is_full(id));
         self.shared.are_all_full.store(are_all_full, Ordering::Release);
@@ -376,10 +376,7 @@ impl Shared {
         let lane = if bytes(spans) < URGENT_WRITE { Lane::Control } else { Lane::Content };
         let keep = |parts: Vec<Part>| async move {
             let blobs: BTreeSet<BlobId> = parts.iter().map(|part| part.blob).collect();
-            client
-                .keep_content_in(lane, parts, &Vec::from_iter(blobs), timeout)
-                .await
-                .map_err(|error| error.to_string())
+            client.keep_content(lane, parts, &Vec::from_iter(blobs), timeout).await.map_err(|error| error.to_string())
         };
         let stream = self.stream(client.member());
         stream.send(spans, timeout, &read, keep).await?;
@@ -523,7 +520,7 @@ impl Shared {
             return Readiness::Silent;
         }
         match probe::probe(&self.parts.links, id, member).await {
-            Probe::Reachable(Some(health)) if health.disk_full => Readiness::Full,
+            Probe::Reachable(health) if health.disk_full => Readiness::Full,
             Probe::Reachable(_) | Probe::Unreachable(_) => Readiness::Ready,
         }
     }

@@ -100,7 +100,7 @@ pub(crate) fn admit_parts(joined: &JoinedZone, parts: &[Part]) -> Result<()> {
     if local.has_room(len, Urgency::Background) {
         return Ok(());
     }
-    // A new write's bytes arrive before the command that makes them live. That also holds for older releases.
+    // A new write's bytes arrive before the command that makes them live.
     let urgency = match parts.last() {
         Some(part) if is_live(joined, part)? => Urgency::Background,
         _ => Urgency::NewWrite,

@@ -172,7 +172,7 @@ impl PeerClient {
         ZoneTunnelServiceClient::new(self.control.channel.clone()).max_decoding_message_size(MAX_SMALL)
     }
 
-    /// How far the member's clock was ahead of this node's in its last health report. Unknown before release 0.4.0.
+    /// How far the member's clock was ahead of this node's in its last health report.
     pub(crate) fn clock_offset_ms(&self) -> Option<i64> {
         *self.clock_offset_ms.lock()
     }
@@ -277,12 +277,7 @@ impl PeerClient {
 
     /// Stores up to 15 MiB of this node's blobs on the member, and makes everything sent so far for the blobs in
     /// `durable` durable.
-    pub async fn keep_content(&self, parts: Vec<Part>, durable: &[BlobId], timeout: Duration) -> Result<(), CallError> {
-        self.keep_content_in(Lane::Content, parts, durable, timeout).await
-    }
-
-    /// Does the work of [`PeerClient::keep_content`] on a connection of the caller's choice.
-    pub(crate) async fn keep_content_in(
+    pub(crate) async fn keep_content(
         &self,
         lane: Lane,
         parts: Vec<Part>,
@@ -309,8 +304,8 @@ impl PeerClient {
         }
     }
 
-    /// The member's own report of its health. `None` from builds that answer but do not report it.
-    pub async fn health(&self, timeout: Duration) -> Result<Option<PeerHealth>, CallError> {
+    /// The member's own report of its health.
+    pub async fn health(&self, timeout: Duration) -> Result<PeerHealth, CallError> {
         let header = convert::to_header(self.zone);
         let request = proto::KeptContentRequest { header, blobs: Vec::new(), want_health: true };
         let sent_ms = unix_ms(&*self.clock);
@@ -323,12 +318,8 @@ impl PeerClient {
         let refuses_copies = reply.metadata().contains_key(REFUSES_COPIES);
         let is_merging = reply.metadata().contains_key(MERGING);
         let is_stalled = reply.metadata().contains_key(STALLED);
-        Ok(reply.into_inner().health.map(|health| PeerHealth {
-            refuses_copies,
-            is_merging,
-            is_stalled,
-            ..convert::health(health)
-        }))
+        let health = reply.into_inner().health.ok_or_else(empty_reply)?;
+        Ok(PeerHealth { refuses_copies, is_merging, is_stalled, ..convert::health(health) })
     }
 
     /// Asks a member that has revoked this node whether the zone has all its content without it.

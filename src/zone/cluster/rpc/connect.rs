@@ -28,7 +28,7 @@ use super::idle_timeout::IdleTimeoutStream;
 use super::tunnel::{Tunnel, Tunnels};
 use crate::cluster::latency::MAX_ROUND_TRIP;
 use crate::cluster::pki::tls;
-use crate::cluster::raft::MemberId;
+use crate::cluster::raft::{ASSUMED, MemberId, Replica, too_old};
 
 /// How long to wait for an address to accept or refuse a connection, beyond the round trip.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(200);
@@ -94,9 +94,10 @@ struct Established {
 /// One way to connect. It fails with a description, or without one if there was nothing to try.
 type Attempt<'a> = BoxFuture<'a, Result<Established, Option<String>>>;
 
-/// The tunnels that may lead to a member.
-struct Detour {
+/// What a member's zone adds to its addresses: the tunnels that may lead to it, and its announcement.
+struct InZone {
     tunnels: Weak<Tunnels>,
+    replica: Weak<Replica>,
     member: MemberId,
 }
 
@@ -113,7 +114,7 @@ pub(super) struct Target {
     name: String,
     /// Shared with the other connection of the client.
     destination: Arc<Mutex<Destination>>,
-    detour: Arc<OnceLock<Detour>>,
+    zone: Arc<OnceLock<InZone>>,
     state: Mutex<State>,
 }
 
@@ -128,6 +129,8 @@ struct State {
     route: Option<Route>,
     /// Whether that connection is known to have ended.
     is_route_stale: bool,
+    /// Whether its handshake was that of a release after 0.5.0.
+    is_marked: bool,
     /// How long the last TCP handshake took.
     round_trip: Duration,
 }
@@ -135,18 +138,34 @@ struct State {
 impl Target {
     pub(super) fn new(name: String, addresses: Vec<String>, tls: ClientConfig) -> Target {
         let destination = Arc::new(Mutex::new(Destination { addresses, tls: Arc::new(tls), version: 0 }));
-        Target { name, destination, detour: Arc::default(), state: Mutex::default() }
+        Target { name, destination, zone: Arc::default(), state: Mutex::default() }
     }
 
     /// The target of a second connection to the same member. It follows this one's addresses and identity.
     pub(super) fn twin(&self) -> Target {
         let state = Mutex::new(State { route: self.state.lock().route, ..State::default() });
-        Target { name: self.name.clone(), destination: self.destination.clone(), detour: self.detour.clone(), state }
+        Target { name: self.name.clone(), destination: self.destination.clone(), zone: self.zone.clone(), state }
     }
 
-    /// Lets connections go through a tunnel to `member`.
-    pub(super) fn allow_tunnels(&self, tunnels: &Arc<Tunnels>, member: MemberId) {
-        self.detour.get_or_init(|| Detour { tunnels: Arc::downgrade(tunnels), member });
+    /// Lets connections go through a tunnel to `member`, and refuses them if `replica` says that it may be too old.
+    pub(super) fn set_zone(&self, tunnels: &Arc<Tunnels>, replica: Weak<Replica>, member: MemberId) {
+        self.zone.get_or_init(|| InZone { tunnels: Arc::downgrade(tunnels), replica, member });
+    }
+
+    /// Whether the member has shown, in the last handshake, that its release is later than 0.5.0.
+    pub(super) fn is_marked(&self) -> bool {
+        self.state.lock().is_marked
+    }
+
+    fn check_release(&self, established: Established) -> io::Result<Established> {
+        if !tls::is_marked(established.stream.get_ref().1)
+            && let Some(zone) = self.zone.get()
+            && let Some(replica) = zone.replica.upgrade()
+            && replica.announcements().of(zone.member) == Some(ASSUMED)
+        {
+            return Err(io::Error::other(too_old("it")));
+        }
+        Ok(established)
     }
 
     /// The other end of the current connection, unless that is a tunnel.
@@ -239,9 +258,9 @@ impl Target {
     }
 
     async fn through_tunnel(&self, mut timing: Timing) -> Result<Established, Option<String>> {
-        let Some(detour) = self.detour.get() else { return Err(None) };
-        let Some(tunnels) = detour.tunnels.upgrade() else { return Err(None) };
-        let Some(opened) = tunnels.open(detour.member).await else { return Err(None) };
+        let Some(zone) = self.zone.get() else { return Err(None) };
+        let Some(tunnels) = zone.tunnels.upgrade() else { return Err(None) };
+        let Some(opened) = tunnels.open(zone.member).await else { return Err(None) };
         let attempt = async move {
             let Tunnel { tcp, route } = opened?;
             if route == Route::Forwarded {
@@ -257,8 +276,8 @@ impl Target {
         let began = Instant::now();
         let tcp = TcpStream::connect(address).await?;
         self.state.lock().round_trip = began.elapsed();
-        if let Some(detour) = self.detour.get()
-            && detour.tunnels.upgrade().is_some_and(|tunnels| tunnels.is_misdirected(detour.member, &tcp))
+        if let Some(zone) = self.zone.get()
+            && zone.tunnels.upgrade().is_some_and(|tunnels| tunnels.is_misdirected(zone.member, &tcp))
         {
             return Err(io::Error::other("this node has that address too"));
         }
@@ -363,12 +382,13 @@ impl Connector {
                 )));
             }
         }
-        let result = self.target.establish(self.timing).await;
+        let result = self.target.establish(self.timing).await.and_then(|new| self.target.check_release(new));
         let mut state = self.target.state.lock();
         let Established { stream, route } = result.inspect_err(|_| self.failed(&mut state))?;
         state.connected = Some(Instant::now());
         state.route = Some(route);
         state.is_route_stale = false;
+        state.is_marked = tls::is_marked(stream.get_ref().1);
         Ok(TokioIo::new(Corked::new(stream)))
     }
 

@@ -16,7 +16,7 @@ use super::peer::{
 use crate::cluster::pki::certificates::MAX_DER;
 use crate::cluster::pki::identity::{Fingerprint, ZoneId};
 use crate::cluster::pki::invite::{Invite, MAX_ADDRESSES, Token, check_address, check_name};
-use crate::cluster::raft::{BEFORE_ANNOUNCEMENTS, Entry, Member, MemberId, Position, ProcessId, QuiesceOffer, Vote};
+use crate::cluster::raft::{Entry, Member, MemberId, Position, ProcessId, QuiesceOffer, Vote};
 use crate::cluster::replication::{Part, Ranges};
 
 /// The only protocol version that this build supports.
@@ -499,10 +499,7 @@ pub(super) fn join(request: proto::JoinRequest) -> Result<JoinRequest> {
             writer: member.writer,
             witness: member.witness,
         },
-        commands: match request.commands {
-            0 => BEFORE_ANNOUNCEMENTS,
-            version => u8::try_from(version).map_err(|_| Malformed("the command version exceeds 255".into()))?,
-        },
+        commands: u8::try_from(request.commands).map_err(|_| Malformed("the command version exceeds 255".into()))?,
     })
 }
 

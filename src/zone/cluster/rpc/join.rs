@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nexus_kernel::Clock;
-use nexus_kernel::command::known_version;
+use nexus_kernel::command::COMMAND_VERSION;
 use nexus_proto as proto;
 use nexus_proto::zone_api_service_client::ZoneApiServiceClient;
 use tokio::runtime::Handle;
@@ -21,7 +21,7 @@ use crate::cluster::pki::certificates::{NodeIdentity, NodeKey, PkiError};
 use crate::cluster::pki::identity::Fingerprint;
 use crate::cluster::pki::invite::Invite;
 use crate::cluster::pki::tls;
-use crate::cluster::raft::Member;
+use crate::cluster::raft::{Member, too_old};
 
 /// Maximum number of attempts when following redirects to the leader.
 const MAX_HOPS: usize = 5;
@@ -63,7 +63,7 @@ impl JoinClient {
     ) -> Result<(Joined, NodeIdentity), CallError> {
         use proto::join_reply::Outcome;
         let csr = Bytes::from(key.csr().map_err(protocol)?);
-        let request = JoinRequest { token: invite.token.clone(), csr, member, commands: known_version() };
+        let request = JoinRequest { token: invite.token.clone(), csr, member, commands: COMMAND_VERSION };
         let mut addresses = self.zone.addresses.clone();
         for _ in 0..MAX_HOPS {
             let mut api = self.api(addresses)?;
@@ -89,7 +89,7 @@ impl JoinClient {
         Ok(convert::resolved(reply, requested)?)
     }
 
-    /// Asks how many bytes of replicas a new member would get. Releases before 0.4.0 answer 0.
+    /// Asks how many bytes of replicas a new member would get.
     pub(crate) async fn replica_bytes(&self, invite: &Invite) -> Result<u64, CallError> {
         let header = convert::to_header(self.zone.zone);
         let mut request = tonic::Request::new(proto::ResolveRequest { header, components: Vec::new() });
@@ -98,7 +98,8 @@ impl JoinClient {
         request.metadata_mut().insert_bin(INVITE_TOKEN, token);
         let reply = tokio::time::timeout(SIZE_TIMEOUT, self.api(self.zone.addresses.clone())?.resolve(request)).await;
         let reply = reply.map_err(|_| CallError::TimedOut)??;
-        Ok(reply.metadata().get(REPLICA_BYTES).and_then(|text| text.to_str().ok()?.parse().ok()).unwrap_or(0))
+        let bytes = reply.metadata().get(REPLICA_BYTES).and_then(|text| text.to_str().ok()?.parse().ok());
+        bytes.ok_or_else(|| CallError::Protocol(too_old("the member that made the invitation")))
     }
 
     fn api(&self, addresses: Vec<String>) -> Result<ZoneApiServiceClient<Channel>, CallError> {

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -18,8 +18,8 @@ use super::tunnel::Tunnels;
 use super::{CallError, PeerClient, Proposal, SnapshotHead, Timing};
 use crate::cluster::pki::{NodeIdentity, PkiError};
 use crate::cluster::raft::{
-    Append, AppendReply, AppliedState, Link, Links, Member, MemberId, Outgoing, Position, Refusal, TransferLeader,
-    Vote, VoteReply, VoteRequest,
+    Append, AppendReply, AppliedState, Link, Links, Member, MemberId, Outgoing, Position, Refusal, Replica,
+    TransferLeader, Vote, VoteReply, VoteRequest,
 };
 use crate::cluster::rpc;
 
@@ -41,6 +41,7 @@ pub struct ClientLinks {
     clients: Mutex<HashMap<MemberId, (Vec<String>, PeerClient)>>,
     overrides: Mutex<HashMap<MemberId, AddressOverride>>,
     tunnels: Arc<Tunnels>,
+    replica: Weak<Replica>,
 }
 
 /// A member's new addresses, which are not in the membership yet.
@@ -57,6 +58,7 @@ impl ClientLinks {
         clock: Arc<dyn Clock>,
         runtime: Handle,
         tunnels: Arc<Tunnels>,
+        replica: Weak<Replica>,
     ) -> ClientLinks {
         ClientLinks {
             identity: Mutex::new(identity),
@@ -65,6 +67,7 @@ impl ClientLinks {
             clients: Mutex::default(),
             overrides: Mutex::default(),
             tunnels,
+            replica,
         }
     }
 
@@ -123,7 +126,7 @@ impl ClientLinks {
         let identity = self.identity.lock().clone();
         let client = PeerClient::new(&identity, target, self.clock.clone(), &self.runtime, Timing::default())
             .map_err(|error| Error::Io(format!("cannot use this node's certificate: {error}")))?;
-        client.target().allow_tunnels(&self.tunnels, id);
+        client.target().set_zone(&self.tunnels, self.replica.clone(), id);
         clients.insert(id, (now.into_owned(), client.clone()));
         Ok(client)
     }
@@ -151,6 +154,13 @@ impl ClientLinks {
                 *addresses = now.into_owned();
             }
         }
+    }
+
+    /// Whether neither its announcement nor its last handshake shows that a member runs release 0.5.0 or later.
+    pub(crate) fn seems_old(&self, id: MemberId) -> bool {
+        let is_marked = self.clients.lock().get(&id).is_some_and(|(_, client)| client.target().is_marked());
+        !is_marked
+            && self.replica.upgrade().is_some_and(|replica| replica.announcements().old().any(|(old, _)| old == id))
     }
 
     /// Returns whether a member responds before `until`.

@@ -6,13 +6,14 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, TryStreamExt};
+use futures_util::Stream;
 use nexus_kernel::{BlobId, Ino};
 
 use crate::cluster::pki::identity::{Fingerprint, MembershipProofs, ZoneId};
 use crate::cluster::pki::invite::{Invite, Token};
 pub use crate::cluster::raft::{Append, TransferLeader, VoteReply, VoteRequest};
 use crate::cluster::raft::{Member, MemberId, Position, ProcessId, QuiesceOffer, Vote};
+use crate::cluster::replication::serving::Gaps;
 use crate::cluster::replication::{Part, Ranges};
 
 /// A boxed, sendable stream.
@@ -108,7 +109,7 @@ pub struct BlobRange {
     pub offset: u64,
     /// The length. `offset + len` does not overflow.
     pub len: u64,
-    /// Serve the range only from local disk, without reading the object store. Builds before 0.1.0 (de83ad5) ignore this.
+    /// Serve the range only from local disk, without reading the object store.
     pub at_hand: bool,
 }
 
@@ -251,7 +252,7 @@ pub struct PeerHealth {
     pub stopped: bool,
     /// Bytes that it wrote and that have fewer copies than the zone requires.
     pub under_replicated_bytes: u64,
-    /// Changes when it restarts, and when it finds or repairs damage in its content. 0 before release 0.3.0.
+    /// Changes when it restarts, and when it finds or repairs damage in its content.
     pub inventory_version: u64,
     /// Bytes of the zone of which its last census found no copy on any member.
     pub lost_bytes: u64,
@@ -261,7 +262,7 @@ pub struct PeerHealth {
     pub refuses_copies: bool,
     /// Whether it is back from offline work, but has not merged that yet.
     pub is_merging: bool,
-    /// Whether it has no room for a log entry that it has received. Unknown before release 0.5.0.
+    /// Whether it has no room for a log entry that it has received.
     pub is_stalled: bool,
     /// The number of log entries in the last state that it has hashed for a comparison, or 0.
     pub digest_index: u64,
@@ -278,6 +279,8 @@ pub struct PeerHealth {
 pub enum Admission {
     /// The holder is a member, or is accepted as one.
     Member,
+    /// The holder is a member, but ran a release older than 0.5.0 when the zone last heard from it.
+    IfUpgraded,
     /// The holder was removed, or is not a member with this certificate.
     Revoked,
     /// This node does not know the holder. It may have been down when the holder joined, or may not have the zone open.
@@ -294,9 +297,7 @@ pub trait PeerAuthorizer: Send + Sync + 'static {
 
     /// Returns whether the zone's present members are known to have all of its content. A revoked caller is told, so
     /// that it can delete its copy.
-    fn check_content(&self, _zone: ZoneId) -> ContentCheck {
-        ContentCheck::Unconfirmed
-    }
+    fn check_content(&self, zone: ZoneId) -> ContentCheck;
 }
 
 /// Whether a zone's members have all of its content.
@@ -350,10 +351,8 @@ pub trait Peer: Send + Sync + 'static {
     /// Returns the ranges that this node durably holds of each of `blobs` (at most 4,096).
     fn kept_content(&self, caller: Caller, blobs: Vec<BlobId>) -> RpcFuture<'_, Vec<Ranges>>;
 
-    /// This member's health in the caller's zone, if it reports any.
-    fn health(&self, _caller: Caller) -> RpcFuture<'_, Option<PeerHealth>> {
-        Box::pin(std::future::ready(Ok(None)))
-    }
+    /// This member's health in the caller's zone.
+    fn health(&self, caller: Caller) -> RpcFuture<'_, PeerHealth>;
 
     /// Handles the leader's offer to quiesce the zone. Returns this process's id if the member is idle and has stopped
     /// expecting heartbeats.
@@ -385,20 +384,17 @@ pub trait Peer: Send + Sync + 'static {
     /// Renews the caller's lock session. Fails with `Denied` if the session has ended.
     fn renew_locks(&self, caller: Caller, session: u64) -> RpcFuture<'_, ()>;
 
-    /// Streams a range of a blob in pieces of any size. The stream is shorter if the blob ends early.
-    fn fetch_blob(&self, caller: Caller, range: BlobRange) -> RpcFuture<'_, BoxStream<Result<Bytes, RpcError>>>;
-
-    /// Streams a range of a blob as [`Peer::fetch_blob`] does, but pads the parts that this node cannot serve.
-    fn fetch_padded(&self, caller: Caller, range: BlobRange) -> RpcFuture<'_, BoxStream<Result<Padded, RpcError>>> {
-        Box::pin(
-            async move { Ok(Box::pin(self.fetch_blob(caller, range).await?.map_ok(Padded::from)) as BoxStream<_>) },
-        )
-    }
+    /// Streams a range of a blob in pieces of any size. The stream is shorter if the blob ends early. `gaps` says what
+    /// happens to the parts that this node cannot serve.
+    fn fetch_blob(
+        &self,
+        caller: Caller,
+        range: BlobRange,
+        gaps: Gaps,
+    ) -> RpcFuture<'_, BoxStream<Result<Padded, RpcError>>>;
 
     /// Streams this node's state, as the chunks of a Raft snapshot.
-    fn fetch_state(&self, _caller: Caller) -> RpcFuture<'_, BoxStream<Result<Bytes, RpcError>>> {
-        Box::pin(std::future::ready(Err(RpcError::Denied("this node does not send its state".into()))))
-    }
+    fn fetch_state(&self, caller: Caller) -> RpcFuture<'_, BoxStream<Result<Bytes, RpcError>>>;
 
     /// Admits the holder of an invitation token as a member. The caller is unauthenticated.
     fn join(&self, zone: ZoneId, request: JoinRequest) -> RpcFuture<'_, Joined>;
@@ -414,9 +410,7 @@ pub trait Peer: Send + Sync + 'static {
     fn watch(&self, caller: Caller, from: Option<u64>) -> RpcFuture<'_, BoxStream<Result<WatchEvent, RpcError>>>;
 
     /// The bytes of replicas that a new member would get. The caller is unauthenticated, so it needs a valid token.
-    fn replica_bytes(&self, _zone: ZoneId, _token: Token) -> RpcFuture<'_, u64> {
-        Box::pin(std::future::ready(Ok(0)))
-    }
+    fn replica_bytes(&self, zone: ZoneId, token: Token) -> RpcFuture<'_, u64>;
 
     /// Resolves a path of at most 4,096 valid components from the zone's root. The caller may be unauthenticated, so
     /// the reply must reveal only what the next step needs.

@@ -53,6 +53,8 @@ reasons! {
     ZoneGone = "zone gone",
     /// The request has an unsupported protocol version.
     Version = "unknown protocol version",
+    /// The caller may run a release that is too old.
+    OldRelease = "old release",
     /// The message has an invalid field.
     Malformed = "malformed message",
     /// The message exceeds the size limit.

@@ -205,6 +205,8 @@ pub(super) struct Connection {
     pub(super) zone: ZoneId,
     /// The caller and its certificate's expiry time. `None` on an anonymous connection.
     pub(super) caller: Option<(Caller, i64)>,
+    /// Whether the caller has shown that its release is later than 0.5.0.
+    pub(super) is_marked: bool,
     last_request: Mutex<Instant>,
 }
 
@@ -417,6 +419,7 @@ async fn handshake(
     if session.alpn_protocol().is_none() {
         return Err((Reason::Handshake, "the client does not offer HTTP/2".into()));
     }
+    let is_marked = tls::is_marked(session);
     let caller = match session.peer_certificates().and_then(|chain| chain.first()) {
         None if matches!(origin, Origin::Tunnel(_)) => {
             return Err((Reason::NoCertificate, "tunnels are for members only".into()));
@@ -435,7 +438,14 @@ async fn handshake(
     };
     Ok(Some((
         stream,
-        Connection { shared: Arc::clone(shared), remote, zone, caller, last_request: Mutex::new(Instant::now()) },
+        Connection {
+            shared: Arc::clone(shared),
+            remote,
+            zone,
+            caller,
+            is_marked,
+            last_request: Mutex::new(Instant::now()),
+        },
     )))
 }
 

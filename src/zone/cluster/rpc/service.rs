@@ -28,7 +28,8 @@ use super::tunnel::{Evidence, Tunnels, host};
 use super::{convert, convert_watch};
 use crate::cluster::pki::identity::ZoneId;
 use crate::cluster::pki::invite::Token;
-use crate::cluster::raft::MemberId;
+use crate::cluster::raft::{MemberId, too_old};
+use crate::cluster::replication::serving::Gaps;
 
 const TRANSPORT: &str = "/nexus.zone.v1.ZoneTransportService/";
 const API: &str = "/nexus.zone.v1.ZoneApiService/";
@@ -36,7 +37,7 @@ const REPAIR: &str = "/nexus.zone.v1.ZoneRepairService/";
 const TUNNEL: &str = "/nexus.zone.v1.ZoneTunnelService/";
 /// The metadata key of the sender's time in a health report, in milliseconds since the Unix epoch.
 pub(super) const CLOCK: &str = "nexus-clock-ms";
-/// The metadata keys of further facts in a health report. A new field would break literals of the released message.
+/// The metadata keys of further facts in a health report.
 pub(super) const REFUSES_COPIES: &str = "nexus-refuses-copies";
 pub(super) const MERGING: &str = "nexus-merging";
 pub(super) const STALLED: &str = "nexus-stalled";
@@ -81,7 +82,7 @@ impl Connection {
             Reason::NoCertificate | Reason::Expired => Code::Unauthenticated,
             Reason::OtherZone | Reason::Revoked => Code::PermissionDenied,
             Reason::ZoneGone | Reason::Unknown => Code::NotFound,
-            Reason::Version => Code::FailedPrecondition,
+            Reason::Version | Reason::OldRelease => Code::FailedPrecondition,
             Reason::TooLarge => Code::OutOfRange,
             Reason::Busy => Code::ResourceExhausted,
             Reason::Timeout => Code::DeadlineExceeded,
@@ -140,6 +141,8 @@ impl Connection {
         }
         match self.shared.parts.guard.admission(caller) {
             Admission::Member => Ok(*caller),
+            Admission::IfUpgraded if self.is_marked => Ok(*caller),
+            Admission::IfUpgraded => Err(self.refuse(Reason::OldRelease, &too_old("the calling node"))),
             Admission::Revoked => Err(self.refuse(Reason::Revoked, "it does not belong to a member")),
             Admission::Unknown => Err(self.refuse(Reason::Unknown, "this node has no record of it yet")),
         }
@@ -322,8 +325,11 @@ impl ZoneTransportService for Service {
         let caller = self.0.member(request.header.as_ref())?;
         let blobs = convert::blobs(&request.blobs).map_err(|error| self.0.malformed(error))?;
         let kept = self.0.run_handler(self.0.shared.parts.peer.kept_content(caller, blobs)).await?;
-        let health =
-            if request.want_health { self.0.run_handler(self.0.shared.parts.peer.health(caller)).await? } else { None };
+        let health = if request.want_health {
+            Some(self.0.run_handler(self.0.shared.parts.peer.health(caller)).await?)
+        } else {
+            None
+        };
         let mut reply = Response::new(proto::KeptContentReply {
             blobs: convert::to_kept(&kept),
             health: health.map(convert::to_health),
@@ -483,11 +489,8 @@ impl ZoneApiService for Service {
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
         let range = convert::blob_range(&request).map_err(|error| self.0.malformed(error))?;
-        let peer = &self.0.shared.parts.peer;
-        let pieces = match request.accepts_gaps {
-            true => self.0.run_handler(peer.fetch_padded(caller, range)).await?,
-            false => Box::pin(self.0.run_handler(peer.fetch_blob(caller, range)).await?.map_ok(Padded::from)),
-        };
+        let gaps = if request.accepts_gaps { Gaps::Pad } else { Gaps::Refuse };
+        let pieces = self.0.run_handler(self.0.shared.parts.peer.fetch_blob(caller, range, gaps)).await?;
         Ok(Response::new(outgoing_chunks(Arc::clone(&self.0), pieces)))
     }
 

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use nexus_content::checksum_transfer;
 
 use super::*;
-use crate::backup::{RestoreOptions, restore_with};
+use crate::backup::RestoreOptions;
 
 /// Makes a full and an incremental backup, and returns their objects.
 fn two_backups(fixture: &Fixture) -> (Volume, Vec<PathBuf>) {
@@ -57,8 +57,7 @@ fn only_a_salvage_goes_back_to_the_newest_intact_backup() {
     flip(&backups[1]);
     let refused = fixture.restore("second").unwrap_err().to_string();
     assert!(refused.contains("--salvage"), "{refused}");
-    let restored =
-        restore_with(&fixture.config("second"), RestoreOptions { salvage: true, at: None }, &mut |_| {}).unwrap();
+    let restored = restore(&fixture.config("second"), RestoreOptions { salvage: true, at: None }, &mut |_| {}).unwrap();
     assert!(restored.notes.iter().any(|note| note.contains("later backups are damaged")), "{restored:?}");
     let volume = fixture.open("second");
     assert_eq!((read(&volume, "old"), read(&volume, "new")), (Some(b"old".to_vec()), None));
@@ -151,7 +150,7 @@ fn an_unreadable_checksum_file_does_not_stop_the_backups() {
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[8] ^= 1;
     std::fs::write(&path, bytes).unwrap();
-    volume.backups().unwrap().set_keep_time(Duration::ZERO).unwrap();
+    volume.backups().unwrap().set_keep_policy(KeepPolicy::all_for(0)).unwrap();
     *volume.backups().unwrap().chain.lock() = Chain::default();
     flush(&volume).unwrap();
     assert_eq!(fixture.backups(), 1);

@@ -1,7 +1,7 @@
 //! Tests of the earlier backups that a volume keeps. The `store` suite has the rules that zones share.
 
 use super::*;
-use crate::backup::{BackupChoice, RestoreOptions, list_backups, prepare_view, restore_with};
+use crate::backup::{BackupChoice, RestoreOptions, list_backups, prepare_view};
 
 impl Fixture {
     fn listed(&self) -> Vec<u64> {
@@ -57,7 +57,7 @@ fn a_lost_or_damaged_record_expires_nothing() {
     for (name, damage) in [history::FILE, KEEP_FILE].into_iter().flat_map(|name| damages.map(|damage| (name, damage))) {
         let fixture = Fixture::new();
         let volume = fixture.open("first");
-        volume.backups().unwrap().set_keep_time(Duration::from_secs(3600)).unwrap();
+        volume.backups().unwrap().set_keep_policy(KeepPolicy::all_for(3600)).unwrap();
         let number = fixture.back_up_and_remove(&volume, "file");
         drop(volume);
         damage(&fixture.config("first").data.join(name));
@@ -72,7 +72,7 @@ fn a_lost_or_damaged_record_expires_nothing() {
 fn a_damaged_record_does_not_allow_turning_off_backups_that_are_kept_for_a_set_time() {
     let fixture = Fixture::new();
     let volume = fixture.open("first");
-    volume.backups().unwrap().set_keep_time(Duration::from_secs(3600)).unwrap();
+    volume.backups().unwrap().set_keep_policy(KeepPolicy::all_for(3600)).unwrap();
     let number = fixture.back_up_and_remove(&volume, "file");
     drop(volume);
     let config = Config { store_backup: BackupTimes::Never, ..fixture.config("first") };
@@ -98,7 +98,7 @@ fn a_volume_of_an_earlier_release_keeps_its_format_until_it_keeps_backups() {
     fixture.back_up_and_remove(&volume, "gone");
     assert_eq!((fixture.listed().len(), fixture.objects().len()), (1, fixture.backups()));
     assert!(format().starts_with("nexus volume format 1\n"));
-    volume.backups().unwrap().set_keep_time(Duration::from_secs(3600)).unwrap();
+    volume.backups().unwrap().set_keep_policy(KeepPolicy::all_for(3600)).unwrap();
     let number = fixture.back_up_and_remove(&volume, "kept");
     volume.dir.format().allow_history().unwrap();
     assert!(format().starts_with("nexus volume format 3\n"));
@@ -112,7 +112,7 @@ fn restoring_one_time_twice_keeps_what_was_written_between() {
     let mut numbers = vec![(first, "first")];
     for name in ["second", "third"] {
         let options = RestoreOptions { at: Some(BackupChoice::Number(first)), ..RestoreOptions::default() };
-        restore_with(&fixture.config(name), options, &mut |_| {}).unwrap();
+        restore(&fixture.config(name), options, &mut |_| {}).unwrap();
         let volume = fixture.open(name);
         assert_eq!(read(&volume, "first").unwrap(), b"first");
         volume.reclaim().unwrap();
@@ -163,7 +163,7 @@ fn a_store_is_removed_only_with_the_backups_that_need_it() {
         let fixture = Fixture::new();
         let volume = fixture.open("first");
         if has_time {
-            volume.backups().unwrap().set_keep_time(Duration::from_secs(3600)).unwrap();
+            volume.backups().unwrap().set_keep_policy(KeepPolicy::all_for(3600)).unwrap();
         }
         let other = add_other(&fixture, &volume);
         volume.placement_manager().set(&[FileId::ROOT], Some("other"), None).unwrap();

@@ -9,7 +9,7 @@ use nexus_kernel::model::FsyncLevel;
 
 use super::*;
 use crate::Volume;
-use crate::backup::{Restored, restore};
+use crate::backup::{KeepPolicy, Restored, restore};
 use crate::config::StoreLimits;
 use crate::config::{BackupTimes, ByteSize, Config, Environment, Settings, StoreLocation};
 use crate::config::{Codec, KeySource, parse_compression};
@@ -73,7 +73,7 @@ impl Fixture {
     }
 
     fn restore(&self, data: &str) -> crate::Result<Restored> {
-        restore(&self.config(data), &mut |_| {})
+        restore(&self.config(data), Default::default(), &mut |_| {})
     }
 
     fn objects(&self) -> Vec<PathBuf> {
@@ -248,7 +248,7 @@ fn the_backup_after_a_crash_is_full() {
     volume.sync().unwrap();
     drop(volume);
     let volume = fixture.open("first");
-    volume.backups().unwrap().set_keep_time(Duration::ZERO).unwrap();
+    volume.backups().unwrap().set_keep_policy(KeepPolicy::all_for(0)).unwrap();
     write(&volume, "three", b"3");
     flush(&volume).unwrap();
     assert_eq!(fixture.backups(), 1);
@@ -514,8 +514,12 @@ fn a_restore_keeps_the_backups_even_if_they_are_turned_off() {
     write(&volume, "file", &[1; 10_000]);
     flush(&volume).unwrap();
     lose(volume);
-    let restored =
-        restore(&Config { store_backup: BackupTimes::Never, ..fixture.config("second") }, &mut |_| {}).unwrap();
+    let restored = restore(
+        &Config { store_backup: BackupTimes::Never, ..fixture.config("second") },
+        Default::default(),
+        &mut |_| {},
+    )
+    .unwrap();
     assert!(restored.notes.is_empty(), "{restored:?}");
     assert!(fixture.backups() > 0);
 }

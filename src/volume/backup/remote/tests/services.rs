@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use nexus_kernel::ports::record_store::Value;
 
 use super::*;
-use crate::backup::{BackupChoice, RestoreOptions, restore_with};
+use crate::backup::{BackupChoice, RestoreOptions};
 
 const SECRET: &[u8] = b"a record that an encrypted store must not show";
 
@@ -130,7 +130,7 @@ fn a_damaged_database_is_reported_and_does_not_hold_up_the_metadata() {
 /// number of the last backup with the database, and its rows.
 fn back_up_with_damaged_database(fixture: &Fixture) -> (Volume, u64, Vec<Vec<Value>>) {
     let volume = fixture.open("first");
-    volume.backups().unwrap().set_keep_time(Duration::ZERO).unwrap();
+    volume.backups().unwrap().set_keep_policy(KeepPolicy::all_for(0)).unwrap();
     insert(&volume, 1);
     let expected = rows(&volume);
     volume.back_up().unwrap();
@@ -168,7 +168,7 @@ fn the_last_backup_with_the_database_stays_while_later_ones_lack_it() {
     }
     lose(volume);
     let options = RestoreOptions { at: Some(BackupChoice::Number(number)), ..RestoreOptions::default() };
-    restore_with(&fixture.config("second"), options, &mut |_| {}).unwrap();
+    restore(&fixture.config("second"), options, &mut |_| {}).unwrap();
     assert!(rows(&fixture.open("second")) == expected);
 }
 

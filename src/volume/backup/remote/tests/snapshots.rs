@@ -212,7 +212,7 @@ fn a_snapshot_in_a_zone_raises_the_format_and_its_branch_is_checked() {
     volume.zone_manager().listen("127.0.0.1:0".parse().unwrap(), Vec::new()).unwrap();
     let dir = mkdir(&volume, "dir");
     write_in(&volume, dir, "file", &[1; 5000]);
-    let zone = volume.zone_manager().sharing().share(dir, "zone", &|_| {}).unwrap().index();
+    let zone = volume.zone_manager().sharing().share(dir, "zone", Default::default(), &|_| {}).unwrap().index();
     let top = FileId::new(zone, nexus_kernel::Ino::ROOT);
     assert_eq!(format_of(&volume), ["nexus volume format 1"; 2]);
     volume.snapshots().create(top, Some("s")).unwrap();

@@ -110,7 +110,13 @@ impl JoinedZone {
         }
         let identity = renewal::load_identity(node, index, files, &key, &replica).map_err(bad)?;
         let tunnels = node.served.add_tunnels(record.zone(), record.member);
-        let links = Arc::new(ClientLinks::new(identity, parts.clock.clone(), node.handle.clone(), tunnels));
+        let links = Arc::new(ClientLinks::new(
+            identity,
+            parts.clock.clone(),
+            node.handle.clone(),
+            tunnels,
+            Arc::downgrade(&replica),
+        ));
         let history = node.zone_dirs.add_incarnation(index, u64::from_be_bytes(super::random()?))?;
         let membership = replica.applied_state().membership;
         links.set_members(&membership.members);
@@ -230,6 +236,7 @@ impl JoinedZone {
             Box::pin(reconciler::run(Arc::downgrade(self))),
             Box::pin(renewal::run(Arc::downgrade(self), renewal::Renewal::new(node))),
             Box::pin(versions::run(Arc::downgrade(self))),
+            Box::pin(versions::watch_old_members(Arc::downgrade(self))),
             Box::pin(removal_detection::run(Arc::downgrade(self))),
             Box::pin(address_update::run(Arc::downgrade(self), node.addresses.clone())),
             Box::pin(standby::run(Arc::downgrade(self), node.addresses.clone())),
@@ -501,7 +508,7 @@ impl JoinedZone {
     pub fn one_way_member(&self) -> Option<String> {
         let probes = self.block_on(probe_others(self));
         for (id, about) in self.zone.group().status().membership.members {
-            if let Some(Probe::Reachable(Some(health))) = probes.get(&id)
+            if let Some(Probe::Reachable(health)) = probes.get(&id)
                 && health.cannot_reach_caller
                 && !about.witness
             {

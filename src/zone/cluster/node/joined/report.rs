@@ -84,7 +84,7 @@ impl ZoneReport {
         let (group, held) = (joined.zone.group().status(), &joined.zone.replica().held);
         let round = joined.probes.latest();
         let applied = |id: &MemberId| match round.members.get(id) {
-            Some(Probe::Reachable(Some(health))) => Some(health.applied),
+            Some(Probe::Reachable(health)) => Some(health.applied),
             _ => None,
         };
         let unapplied = |id: &MemberId| match *id == joined.member {

@@ -131,7 +131,7 @@ fn a_member_with_the_last_copy_cannot_leave() {
         .replica_store
         .put(joined[1].index(), &[Part { blob, offset: 0, bytes: vec![7; 100].into() }], &[blob])
         .unwrap();
-    let refused = nodes[1].leave(&joined[1]).unwrap_err().to_string();
+    let refused = nodes[1].leave(&joined[1], LastCopies::Keep).unwrap_err().to_string();
     assert!(refused.contains("last copy of data written by node 4"), "{refused}");
     nodes[..3].iter().for_each(|node| node.close().unwrap());
 }
@@ -141,7 +141,7 @@ fn a_member_keeps_its_content_if_it_was_let_go_without_an_adoption() {
     // These nodes adopt nothing.
     let (_machines, nodes, joined) = members::<3>();
     refer(&joined[2], BlobId::new(3, 9));
-    let refused = nodes[2].leave(&joined[2]).unwrap_err().to_string();
+    let refused = nodes[2].leave(&joined[2], LastCopies::Keep).unwrap_err().to_string();
     assert!(refused.contains("was removed, and may have the last copy"), "{refused}");
     assert_eq!(nodes[2].zones().len(), 1);
     nodes.iter().for_each(|node| node.close().unwrap());
@@ -236,7 +236,7 @@ fn zeros_that_no_writer_can_confirm_are_kept_and_served_only_once_accepted() {
         // A pin may fetch the same zeros again.
         replicas.put(index, &[Part { blob, offset: 0, bytes: vec![0; 100].into() }], &[blob]).unwrap();
         assert!(!replicas.read_for(index, blob, 0, &mut [1; 100]).unwrap());
-        let refused = nodes[1].leave(&joined[1]).unwrap_err().to_string();
+        let refused = nodes[1].leave(&joined[1], LastCopies::Keep).unwrap_err().to_string();
         assert!(refused.contains("has not confirmed"), "{refused}");
         released_replicas::accept_unconfirmed(&joined[1]);
         assert!(replicas.read_for(index, blob, 0, &mut [1; 100]).unwrap());

@@ -3,8 +3,7 @@
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use nexus_kernel::command::SAVES_VERSION;
-use nexus_kernel::model::{self, BlobSlice};
+use nexus_kernel::model::BlobSlice;
 use nexus_kernel::ports::content::{ContentSync, Staged, WriteHint};
 use nexus_kernel::ports::disk::DiskSpace;
 use nexus_kernel::{BlobId, ContentStore, StoreId};
@@ -12,7 +11,7 @@ use nexus_kernel::{BlobId, ContentStore, StoreId};
 use super::*;
 use crate::cluster::node::probe::probe_others;
 use crate::cluster::raft::inline::{InlineContent, InlinePart, InlineSink};
-use crate::cluster::raft::{Batch, MemberId, Outgoing, Payload, inline, version_key};
+use crate::cluster::raft::{Batch, MemberId, Outgoing, Payload, inline};
 use crate::cluster::replication::serving::Gaps;
 
 const DISK_BYTES: u64 = 1 << 30;
@@ -131,7 +130,7 @@ struct Written {
 }
 
 #[test]
-fn large_content_more_replicas_than_a_quorum_and_an_old_member_need_a_separate_copy() {
+fn large_content_and_more_replicas_than_a_quorum_need_a_separate_copy() {
     let pair = Pair::new();
     assert!(!pair.write(100 << 10).is_inline);
     assert!(!(0..17).all(|_| pair.write(64 << 10).is_inline), "the holder never gets a chance to refuse");
@@ -140,18 +139,6 @@ fn large_content_more_replicas_than_a_quorum_and_an_old_member_need_a_separate_c
     assert!(!pair.write(100).is_inline);
     pair.writer.set_replicas(2).unwrap();
     pair.await_inline();
-
-    // The holder announces its real version once, at a time of its own.
-    let value = Some(model::encode(&(SAVES_VERSION - 1)).unwrap().to_vec());
-    let downgrade = Command::SetSys { key: version_key(pair.holder.member()), value };
-    loop {
-        pair.writer.zone().propose(&downgrade).unwrap();
-        let written = pair.write(100);
-        if pair.writer.zone().replica().command_version() < SAVES_VERSION {
-            assert!(!written.is_inline);
-            break;
-        }
-    }
     pair.close();
 }
 

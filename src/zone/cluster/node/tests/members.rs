@@ -164,13 +164,13 @@ fn a_removal_that_would_lose_the_quorum_is_refused() {
     let a = nodes[0].create_zone("project", ROOT).unwrap();
     let [b, c] = [1, 2].map(|n: usize| nodes[n].join(&nodes[0].invite(&a, TTL).unwrap()).unwrap());
     nodes[2].close().unwrap();
-    for refused in [nodes[1].leave(&b), nodes[0].remove_member(&a, b.member())] {
+    for refused in [nodes[1].leave(&b, LastCopies::Keep), nodes[0].remove_member(&a, b.member())] {
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("no answer from node 3"), "{refused}");
     }
     create(&**b.zone(), "the zone goes on").unwrap();
     nodes[0].remove_member(&a, c.member()).unwrap();
-    nodes[1].leave(&b).unwrap();
+    nodes[1].leave(&b, LastCopies::Keep).unwrap();
     create(&**a.zone(), "by one").unwrap();
     nodes[..2].iter().for_each(|node| node.close().unwrap());
 }

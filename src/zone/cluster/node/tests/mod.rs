@@ -15,6 +15,7 @@ use nexus_kernel::{
 };
 use parking_lot::Mutex;
 
+use crate::cluster::integrity::LastCopies;
 use crate::cluster::node::*;
 use crate::cluster::raft::{Listener, Metastores, NoopListener, QuiescenceConfig, QuorumTimeout};
 use crate::cluster::rpc::Query;
@@ -25,6 +26,7 @@ mod inline;
 mod members;
 mod quiescence;
 mod transfer;
+mod versions;
 
 #[derive(Default)]
 struct InMemory(Mutex<std::collections::HashMap<ZoneIndex, Arc<dyn Metastore>>>);
@@ -379,7 +381,7 @@ fn a_left_zone_is_fully_deleted_by_the_next_start() {
     let machine = Machine::new(1);
     let node = machine.started();
     let [left, cut_short, stays] = ["left", "cut short", "stays"].map(|name| node.create_zone(name, ROOT).unwrap());
-    node.leave(&left).unwrap();
+    node.leave(&left, LastCopies::Keep).unwrap();
     // Interrupt the second zone's deletion just after its first step.
     node.zone_dirs.mark_deleted(cut_short.index()).unwrap();
     node.close().unwrap();

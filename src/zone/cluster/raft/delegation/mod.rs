@@ -60,8 +60,8 @@ pub(super) use journal::Journal;
 pub(crate) use revocation::{RevocationWatch, changes_content};
 pub(crate) use speculative::SpeculativeState;
 pub use table::{
-    AccessSet, DELEGATION_VERSION, DelegationRecord, DelegationTable, can_speculate, holder_key, is_delegation_guard,
-    recall_key, respects_delegations,
+    AccessSet, DelegationRecord, DelegationTable, can_speculate, holder_key, is_delegation_guard, recall_key,
+    respects_delegations,
 };
 
 /// Routes each change either to speculative execution under a delegation or to the proposal queue.

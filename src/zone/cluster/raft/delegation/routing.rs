@@ -189,10 +189,6 @@ impl Sink for Delegate {
         self.shared.proposals.copies().batch_bytes()
     }
 
-    fn version(&self) -> u8 {
-        self.shared.proposals.version()
-    }
-
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
         Delegate::inode(self, ino)
     }

@@ -17,8 +17,6 @@ use crate::cluster::raft::log::entry::MemberId;
 use crate::cluster::store::rules::is_upload;
 use crate::replica::State;
 
-/// The command version that introduced delegations.
-pub const DELEGATION_VERSION: u8 = 10;
 /// The prefix of the `sys` keys of delegation records.
 const HOLDER: &str = "delegated/";
 /// The prefix of the `sys` keys of recall markers. A marker changes on each recall, and periodically while the holder

@@ -29,8 +29,9 @@ use super::created;
 use super::journal::{Journal, JournalRound};
 use super::replay::{CutOff, REVOKED, is_refused};
 use super::state::{Mode, Policy, Shared, State};
-use super::table::{AccessSet, DELEGATION_VERSION, DelegationRecord, DelegationScope, holder_key};
+use super::table::{AccessSet, DelegationRecord, DelegationScope, holder_key};
 use crate::cluster::latency::MAX_ROUND_TRIP;
+use crate::cluster::raft::state::versions::OLDEST_PEER_VERSION;
 use crate::cluster::raft::write_behind::Sink;
 use crate::cluster::raft::zone::INO_BLOCK;
 
@@ -389,8 +390,9 @@ impl Shared {
         let me = self.replica.me();
         let others = self.replica.change_counts().iter().filter(|(id, _)| **id != me).map(|(_, made)| made).sum();
         let held = self.replica.held.by(me);
+        // Changes under a delegation are acknowledged before they are proposed, so they cannot wait for an upgrade.
         let may_take =
-            self.replica.command_version() >= DELEGATION_VERSION && matches!(self.replica.paused(), Ok(None));
+            self.replica.command_version() >= OLDEST_PEER_VERSION && matches!(self.replica.paused(), Ok(None));
         let new = {
             let inos = self.inos.lock();
             (inos.start.saturating_sub(PENDING_INOS).max(inos.end.saturating_sub(INO_BLOCK)), inos.end)

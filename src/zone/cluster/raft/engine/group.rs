@@ -9,7 +9,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
-use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::{Error, Metastore, Result};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, LinearizableReadError, RaftError};
@@ -29,7 +28,6 @@ use super::types::{RaftVote, TypeConfig, log_id, membership, position, raft_entr
 use super::writes::Writes;
 use crate::cluster::latency::MAX_ROUND_TRIP;
 use crate::cluster::raft::consensus::{Consensus, GroupStatus, Role};
-use crate::cluster::raft::inline;
 use crate::cluster::raft::log::entry::{Member, MemberId, Membership, Position, Vote};
 use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::messages::{Append, AppendReply, Links, Refusal, TransferLeader, VoteReply, VoteRequest};
@@ -142,7 +140,7 @@ impl Group {
         }
         let timers = RaftTimers::new(raft.clone(), tokio::runtime::Handle::current(), grace);
         let rest = Arc::new(Quiescence::new(rest, Box::new(timers), std::time::Instant::now()));
-        let writes = Arc::new(Writes::start(raft.clone(), replica.clone()));
+        let writes = Arc::new(Writes::start(raft.clone()));
         Ok(Group { raft, me, rest, replica, leases, tail, writes })
     }
 
@@ -188,10 +186,7 @@ pub(super) async fn confirm(raft: &Inner) -> std::result::Result<u64, Refusal> {
 fn may_hold_lease(replica: &Replica, leases: &ReadLeaseGrantor, member: MemberId) -> bool {
     // Use the committed membership, which the next leader also knows. Commits never wait for learners.
     let voters: BTreeSet<MemberId> = replica.applied_state().membership.voters.into_iter().flatten().collect();
-    // Before release 0.4.0, a member cannot use its write delegation without a lease.
-    let depends_on_lease = replica.command_version() < SAVES_VERSION && replica.held.is_held_by(member);
-    voters.contains(&member)
-        && (depends_on_lease || !leases.distant.lock().would_slow_writers(member, &voters, steady_now()))
+    voters.contains(&member) && !leases.distant.lock().would_slow_writers(member, &voters, steady_now())
 }
 
 /// Returns `current`, this member's vote, if it names the leader that asked `candidate` to take over.
@@ -451,14 +446,6 @@ impl Consensus for Group {
     fn on_replicate(&self, appends: BoxStream<'static, Append>) -> BoxStream<'static, Result<AppendReply>> {
         let rest = self.rest.clone();
         let appends = appends.inspect(move |_| rest.note_leader_contact(std::time::Instant::now()));
-        let is_witness = self.replica.is_witness();
-        let appends = appends.map(move |mut append| {
-            // A leader of an earlier release does not purge what it sends.
-            if is_witness {
-                append.entries.iter_mut().for_each(inline::purge);
-            }
-            append
-        });
         // An invalid request ends the stream, and with it the connection.
         let appends = appends.map(their_append).scan((), |(), one| {
             futures_util::future::ready(

@@ -24,7 +24,6 @@ use crate::cluster::raft::inline;
 use crate::cluster::raft::log::entry::{Member, MemberId, Vote};
 use crate::cluster::raft::messages::{self, Append, AppendReply, Link, Links};
 use crate::cluster::raft::read::lease_grantor::{ReadLeaseGrantor, steady_now};
-use crate::cluster::raft::state::proposers;
 
 /// Creates openraft's network client for each member.
 pub struct Network {
@@ -255,7 +254,7 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
             return Err(StreamingError::Unreachable(Unreachable::from_string(error)));
         }
         // No overall timeout, since a large state takes long. The link fails a transfer that stalls.
-        let sent = self.link.snapshot(vote(&sender), mark, proposers::state_for(self.target, state));
+        let sent = self.link.snapshot(vote(&sender), mark, state);
         match future::select(sent, Box::pin(cancel)).await {
             future::Either::Left((Ok(vote), _)) => Ok(SnapshotResponse::new(raft_vote(vote))),
             future::Either::Left((Err(error), _)) => Err(StreamingError::Unreachable(Unreachable::new(&error))),

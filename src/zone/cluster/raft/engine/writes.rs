@@ -17,7 +17,6 @@ use crate::cluster::raft::log::entry::{MemberId, Position};
 use crate::cluster::raft::messages::Refusal;
 use crate::cluster::raft::proposal::batch::Batch;
 use crate::cluster::raft::proposal::leader_batcher::LeaderBatcher;
-use crate::cluster::raft::state::replica::Replica;
 
 /// A batch on its way to the log.
 struct Write {
@@ -32,17 +31,15 @@ struct Write {
 pub struct Writes {
     raft: Inner,
     batcher: LeaderBatcher<Write>,
-    replica: Arc<Replica>,
     admissions: Arc<RwLock<()>>,
 }
 
 impl Writes {
     /// Starts the batcher. Must be called within a runtime.
-    pub fn start(raft: Inner, replica: Arc<Replica>) -> Writes {
+    pub fn start(raft: Inner) -> Writes {
         Writes {
             raft: raft.clone(),
             batcher: LeaderBatcher::start(move |round| commit(raft.clone(), round)),
-            replica,
             admissions: Arc::default(),
         }
     }
@@ -60,7 +57,7 @@ impl Writes {
         }
         let admission = self.admissions.clone().read_owned().await;
         let members = membership(self.raft.metrics().borrow_watched().membership_config.membership());
-        if !inline::is_allowed(&members, self.replica.command_version()) {
+        if !inline::is_allowed(&members) {
             return Err(Refusal::Unclear("the zone's members have changed".into()));
         }
         Ok(Some(admission))

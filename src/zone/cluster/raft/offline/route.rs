@@ -201,10 +201,6 @@ impl Sink for Route {
         if self.is_offline() { u64::MAX } else { self.delegate.batch_bytes() }
     }
 
-    fn version(&self) -> u8 {
-        self.delegate.version()
-    }
-
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
         self.branch()?.map_or_else(|| self.delegate.inode(ino), |branch| branch.inode(ino))
     }

@@ -119,10 +119,6 @@ impl Zone for ServedZone {
         self.0.read_committed(read)
     }
 
-    fn command_version(&self) -> u8 {
-        self.0.command_version()
-    }
-
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
         self.0.behind.inode(ino, || self.0.route.inode(ino))
     }

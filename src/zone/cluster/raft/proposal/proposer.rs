@@ -372,9 +372,7 @@ impl LeaderClient {
             if left.is_zero() {
                 return fail(&outcome_unknown(&why));
             }
-            if !attachments.is_empty()
-                && !inline::is_allowed(&self.group.status().membership, self.replica.command_version())
-            {
+            if !attachments.is_empty() && !inline::is_allowed(&self.group.status().membership) {
                 if let Err(error) = copy_separately(&attachments).await {
                     why = error.to_string();
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -460,7 +458,7 @@ impl LeaderClient {
         let proposed = tokio::time::Instant::now();
         let position = self.group.propose(batch).await?;
         // Success alone proves nothing, since a later leader may have committed the entry.
-        if self.lease.is_supported() && self.group.has_led_since(proposed) {
+        if self.group.has_led_since(proposed) {
             self.lease.note_granted(sent, position.index + 1);
         }
         Ok(position)
@@ -508,14 +506,12 @@ impl LeaderClient {
             if left.is_zero() {
                 return Err(leader_timed_out());
             }
-            let (sent, wants_lease) = (steady_now(), self.lease.is_supported());
+            let sent = steady_now();
             let response = async {
                 match leader {
-                    Some(leader) if leader == self.replica.me() && wants_lease => self.group.pledge(leader).await,
-                    Some(leader) if leader == self.replica.me() => Ok((self.group.read_index().await?, false)),
+                    Some(leader) if leader == self.replica.me() => self.group.pledge(leader).await,
                     Some(leader) => match self.link(leader) {
-                        Some(link) if wants_lease => link.pledge().await,
-                        Some(link) => Ok((link.read_index().await?, false)),
+                        Some(link) => link.pledge().await,
                         None => Err(Refusal::NotLeader(None)),
                     },
                     None => Err(Refusal::NotLeader(None)),
@@ -526,7 +522,7 @@ impl LeaderClient {
                     self.lease.note_read_index(sent, index);
                     if granted {
                         self.lease.note_granted(sent, index);
-                    } else if wants_lease && leader != Some(self.replica.me()) {
+                    } else if leader != Some(self.replica.me()) {
                         self.lease.note_denied();
                     }
                     return Ok(index);

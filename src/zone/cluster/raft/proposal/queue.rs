@@ -1,15 +1,15 @@
 //! [`ProposalQueue`]: the blocking interface that submits this node's commands and waits for their results.
 //!
 //! It also does what must precede a proposal: it makes the command's content durable, recalls conflicting write
-//! delegations, and waits while the zone is paused.
+//! delegations, and waits while the zone is paused or has yet to reach the current command version.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nexus_kernel::command::{NewKind, SAVES_VERSION};
-use nexus_kernel::model::{Inode, keys};
+use nexus_kernel::command::{COMMAND_VERSION, NewKind};
+use nexus_kernel::model::{self, Inode, keys};
 use nexus_kernel::ports::content::ContentSync;
 use nexus_kernel::util::interrupt;
 use nexus_kernel::{Command, Error, Ino, Outcome, Result, Table};
@@ -29,8 +29,11 @@ use crate::cluster::raft::read::lease_grantor::steady_now;
 use crate::cluster::raft::read::recent_indexes::MAX_INDEX_AGE;
 use crate::cluster::raft::saves::{Condition, is_lock_name};
 use crate::cluster::raft::state::replica::Replica;
+use crate::cluster::raft::state::settings::ZoneSettings;
+use crate::cluster::raft::state::versions::{ASSUMED, version_key};
 use crate::cluster::raft::timeout::QuorumTimeout;
 use crate::cluster::raft::write_behind::Sink;
+use crate::cluster::store::records::SETTING;
 use crate::replica::View;
 
 /// The polling interval while waiting for a pause or a delegation to end.
@@ -65,6 +68,8 @@ pub struct ProposalQueue {
     pub diversion: RwLock<Option<Arc<dyn LocalBranch>>>,
     /// Set to ask this member to go offline on an earlier state.
     pub(crate) branch_point: Mutex<Option<Arc<View>>>,
+    /// The refusal that names a running member of an old release, once waiting for its announcement is pointless.
+    pub(crate) old_member: Mutex<Option<String>>,
 }
 
 /// A submitted command that awaits its result.
@@ -93,6 +98,7 @@ impl ProposalQueue {
             recalling: Mutex::new(()),
             diversion: RwLock::new(None),
             branch_point: Mutex::new(None),
+            old_member: Mutex::new(None),
         }
     }
 
@@ -136,16 +142,21 @@ impl ProposalQueue {
         self.commit_if(command, None)
     }
 
-    /// Commits a command on a condition, which is left out until all members can check it.
+    /// Commits a command on a condition.
     pub(crate) fn commit_if(&self, command: &Command, condition: Option<&Condition>) -> Result<Outcome> {
         let content = self.prepare_content(std::iter::once(command))?;
-        let condition = if self.replica.command_version() >= SAVES_VERSION { condition } else { None };
         self.propose_after(command, condition, content.as_ref(), false)
     }
 
     /// Waits as long as a change would, until a quorum has responded and this member has all changes of `ino`. It proposes
     /// no change, so its caller can give up at any time.
     pub(crate) fn await_quorum(&self, ino: Ino) -> Result<()> {
+        self.await_committed()?;
+        self.recall(&AccessSet::Inodes(SmallVec::from([ino])))
+    }
+
+    /// Waits as long as a change would, until this member has applied all that is committed.
+    pub(crate) fn await_committed(&self) -> Result<()> {
         let until = Instant::now() + self.timeout();
         let check = || {
             self.check().and_then(|()| self.replica.disconnection.check())?;
@@ -158,7 +169,45 @@ impl ProposalQueue {
                 return Err(no_quorum());
             }
         }
-        self.recall(&AccessSet::Inodes(SmallVec::from([ino])))
+        Ok(())
+    }
+
+    /// Announces this build's command version, and [`ASSUMED`] for each of `absent` whose announcement is still the given one.
+    pub(crate) fn announce(&self, absent: &[(MemberId, u8)]) -> Result<()> {
+        let encode = |version: u8| model::encode(&version).map(|bytes| Some(bytes.to_vec()));
+        let mut commands = Vec::new();
+        for (id, old) in absent {
+            commands.push(Command::CompareSys {
+                key: version_key(*id),
+                expect: encode(*old)?,
+                value: encode(ASSUMED)?,
+            });
+        }
+        // Replicas read the announcements again only after an entry that sets one. So this must be in the same entry, or
+        // one that restarts in between would run at another version than the rest.
+        commands.push(Command::SetSys { key: version_key(self.replica.me()), value: encode(COMMAND_VERSION)? });
+        let submitted = self.submit(&commands.iter().collect::<Vec<_>>(), None, self.timeout())?;
+        self.wait_for_result(submitted.last().ok_or_else(|| outcome_unknown("it was not submitted"))?).map(drop)
+    }
+
+    /// Waits until no member's announcement is older than release 0.5.0, or this member goes offline. Fails with
+    /// `Unavailable` if a member runs such a release.
+    pub(crate) fn await_upgrade(&self) -> Result<()> {
+        let until = Instant::now() + self.timeout();
+        while self.replica.announcements().old().next().is_some() && !self.replica.disconnection.is_set() {
+            self.check()?;
+            if let Some(refusal) = self.old_member.lock().clone() {
+                return Err(Error::Unavailable(refusal));
+            }
+            if interrupt::is_terminating() {
+                return Err(Error::Interrupted);
+            }
+            if Instant::now() >= until {
+                return Err(no_quorum());
+            }
+            self.replica.wait_change(self.replica.applied(), POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Has this member go offline on the state `before`, with `commands` as its changes in flight. Returns their results
@@ -308,7 +357,9 @@ impl ProposalQueue {
         content: Option<&Attachment>,
         paused: bool,
     ) -> Result<Outcome> {
-        self.check_version(command)?;
+        if !is_bookkeeping(command) {
+            self.await_upgrade()?;
+        }
         let (mut waited, mut access, mut is_first) = (paused, AccessSet::of(command), true);
         loop {
             if respects_delegations(command) {
@@ -337,14 +388,6 @@ impl ProposalQueue {
                 other => return other,
             }
         }
-    }
-
-    fn check_version(&self, command: &Command) -> Result<()> {
-        if command.version() > self.replica.command_version() {
-            tracing::debug!("not all members support command version {} yet", command.version());
-            return Err(Error::NotSupported);
-        }
-        Ok(())
     }
 
     /// Waits until the zone resumes. Fails if the pause is no longer renewed or lasts too long.
@@ -457,10 +500,10 @@ impl ProposalQueue {
 impl Sink for ProposalQueue {
     fn propose_all(&self, commands: &[Command]) -> Vec<Result<Outcome>> {
         // Several commands may end up in different entries, and share one copy anyway.
-        let prepared = match commands {
+        let prepared = self.await_upgrade().and_then(|()| match commands {
             [_] => self.prepare_content(commands.iter()),
             _ => self.persist_content(commands.iter()).map(|()| None),
-        };
+        });
         let content = match &prepared {
             Ok(content) => content.as_ref(),
             Err(error) => return commands.iter().map(|_| Err(error.clone())).collect(),
@@ -481,16 +524,12 @@ impl Sink for ProposalQueue {
     }
 
     fn propose_in_order(&self, first: &Command, then: &Command) -> [Result<Outcome>; 2] {
-        let prepared = self.prepare_content([first, then].into_iter());
+        let prepared = self.await_upgrade().and_then(|()| self.prepare_content([first, then].into_iter()));
         let content = match &prepared {
             Ok(content) => content.as_ref(),
             Err(error) => return [Err(error.clone()), self.propose(then)],
         };
-        let ready = || {
-            self.check_version(then)?;
-            self.replica.paused()
-        };
-        if !matches!(ready(), Ok(None)) {
+        if !matches!(self.replica.paused(), Ok(None)) {
             return [first, then].map(|command| self.propose_after(command, None, content, false));
         }
         let submitted = match self.submit(&[first, then], content, self.timeout()) {
@@ -502,10 +541,6 @@ impl Sink for ProposalQueue {
             Some(Err(Error::Paused)) => self.propose_after(command, None, content, true),
             answer => answer.unwrap_or_else(|| Err(outcome_unknown("it was not submitted"))),
         })
-    }
-
-    fn version(&self) -> u8 {
-        self.replica.command_version()
     }
 
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
@@ -532,6 +567,17 @@ impl Sink for ProposalQueue {
 /// The content of `commands` that needs copies on members.
 fn spans_of<'a>(commands: impl Iterator<Item = &'a Command>) -> Vec<Span> {
     commands.flat_map(Command::pieces).filter(|piece| !piece.blob.is_zone_object()).map(Span::from).collect()
+}
+
+/// Whether a command only keeps the zone running, as the records of members do, and means the same to every release.
+fn is_bookkeeping(command: &Command) -> bool {
+    match command {
+        Command::SetSys { key, .. } | Command::CompareSys { key, .. } => {
+            !ZoneSettings::is_stored_at(key.as_bytes()) && key != SETTING.key
+        }
+        Command::EndLocks { .. } => true,
+        _ => false,
+    }
 }
 
 /// Whether a command can only be that of the call in progress, and never a change that was acknowledged earlier.

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nexus_kernel::command::{ReadSet, ZONE_STORE_VERSION};
+use nexus_kernel::command::ReadSet;
 use parking_lot::Mutex;
 
-use super::lease_grantor::{LEASE_DURATION, LEASE_VERSION, steady_now};
+use super::lease_grantor::{LEASE_DURATION, steady_now};
 use super::recent_indexes::RecentIndexes;
 use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::state::replica::Replica;
@@ -68,11 +68,6 @@ impl ReadLease {
         ReadLease { replica, tail, lease: Mutex::default(), indexes: Mutex::default(), denied_until: Mutex::default() }
     }
 
-    /// Whether all members support read leases, so that one may be requested.
-    pub fn is_supported(&self) -> bool {
-        self.replica.command_version() >= LEASE_VERSION
-    }
-
     /// Records a granted lease. `sent` is the [`steady_now`] time at which it was requested.
     pub fn note_granted(&self, sent: Duration, index: u64) {
         let mut lease = self.lease.lock();
@@ -106,8 +101,7 @@ impl ReadLease {
     /// Whether this member has applied all that was committed at some moment within `MAX_INDEX_AGE`.
     pub fn has_applied_recent_index(&self) -> bool {
         let applied = self.replica.applied();
-        // Only from release 0.3.0 on are members held to the timeout of a recall.
-        self.replica.command_version() >= ZONE_STORE_VERSION && self.indexes.lock().is_reached(applied, steady_now())
+        self.indexes.lock().is_reached(applied, steady_now())
     }
 
     /// Whether the delegation that the local state shows for this member is certainly still valid: the lease holds, and

@@ -16,8 +16,6 @@
 //!   most 25%, a lease expires at the holder before it expires at the leader.
 //! - The holder reads the clock in every call, after it has read its log end. If the process was stopped before that,
 //!   it finds the lease expired. If it is stopped afterwards, the result was still true at a moment within the call.
-//! - A leader below command version 9 would not honour leases, so none is requested until all members have announced
-//!   [`LEASE_VERSION`].
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -29,8 +27,6 @@ use tokio::sync::Notify;
 use super::distant_readers::DistantReaders;
 use crate::cluster::raft::log::entry::{MemberId, Vote};
 
-/// The command version that introduced read leases.
-pub const LEASE_VERSION: u8 = 9;
 /// How long the holder may use a lease, counted from its request. All builds must agree on this.
 pub const LEASE_DURATION: Duration = Duration::from_millis(300);
 /// How long the leader honours a lease, counted from the grant. The margin covers clock drift.

@@ -3,17 +3,16 @@
 //! For example, a member records the text of `notes` and proposes the entry `[Unchanged, truncate]`. If another
 //! member's write commits first, the ctime differs, and every replica fails the truncation with `Stale`.
 //!
-//! The variants of [`Command`] are frozen, so a condition is encoded as a `CompareSys` that always fails, and so
-//! changes nothing. An earlier release sees only that, and applies the next command in any case. This gives the same
-//! state while conditions hold. The first one that does not hold makes the zone require [`SAVES_VERSION`], which
-//! excludes that release.
+//! In the log, a condition is a `CompareSys` that always fails, and so changes nothing. The first one that does not
+//! hold records that the zone requires [`SAVES_VERSION`]. That record is part of the replicated state.
 
 use bytes::Bytes;
-use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::machine::{self, Applied};
 use nexus_kernel::model::{self, keys};
 use nexus_kernel::{Command, Ino, MetaRead, Outcome, Result, Table, Timestamp};
 use serde::{Deserialize, Serialize};
+
+use crate::cluster::raft::state::versions::SAVES_VERSION;
 
 /// A `sys` key that never has a value.
 const KEY: &str = "condition";
@@ -56,7 +55,7 @@ impl Condition {
         }
     }
 
-    /// If the condition does not hold, returns the write that excludes earlier releases. The replica applies that in
+    /// If the condition does not hold, returns the write of that record. The replica applies that in
     /// place of the command, which it fails.
     pub fn refusal(&self, state: &dyn MetaRead) -> Result<Option<Applied>> {
         if self.holds(state)? {

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::model::{self, keys};
 use nexus_kernel::{BlobId, Command, Result, Table, Zone};
 use serde::{Deserialize, Serialize};
@@ -41,13 +40,11 @@ fn stored(zone: &RaftZone, member: MemberId) -> Result<Pins> {
 pub(super) fn publish(zone: &RaftZone) -> Result<()> {
     let _publishing = zone.unfinished.publishing.lock();
     let mut wanted = Pins::default();
-    if zone.replica().command_version() >= SAVES_VERSION {
-        for save in zone.unfinished.saves().iter().filter(|save| save.text.blobs().next().is_some()) {
-            wanted.blobs.extend(save.text.blobs());
-            wanted.bytes = wanted.bytes.saturating_add(save.text.size);
-        }
-        wanted.blobs = wanted.blobs.into_iter().take(MAX_BLOBS).collect();
+    for save in zone.unfinished.saves().iter().filter(|save| save.text.blobs().next().is_some()) {
+        wanted.blobs.extend(save.text.blobs());
+        wanted.bytes = wanted.bytes.saturating_add(save.text.size);
     }
+    wanted.blobs = wanted.blobs.into_iter().take(MAX_BLOBS).collect();
     let me = zone.replica().me();
     if stored(zone, me)? == wanted {
         return Ok(());

@@ -14,7 +14,6 @@ use super::offline::check_no_nested_zones;
 use super::proposal::queue::ProposalQueue;
 use super::state::replica::Replica;
 use super::state::settings::{IDS_KEY, MODE_KEY, ZoneIds, ZoneMode, ZoneSettings};
-use super::state::versions::{BEFORE_ANNOUNCEMENTS, announced};
 
 use local_owner::{Account, Choice, LocalOwner};
 pub(super) use names::NameMap;
@@ -43,7 +42,6 @@ impl Settings<'_> {
         if self.replica.is_witness() {
             return Err(Error::Unavailable("this node is a witness: set the mode on a member with files".into()));
         }
-        self.check_members(ZoneSettings { mode, ..ZoneSettings::default() })?;
         if mode == ZoneMode::Eventual {
             self.replica.state().read(&mut check_no_nested_zones)?;
         }
@@ -53,7 +51,6 @@ impl Settings<'_> {
 
     /// Sets what ids mean. Only for a zone that has no files and is not mounted yet: stored ids are not converted.
     pub fn init_ids(&self, ids: ZoneIds) -> Result<()> {
-        self.check_members(ZoneSettings { ids, ..ZoneSettings::default() })?;
         if ids == ZoneIds::default() { Ok(()) } else { self.store(IDS_KEY, Some(ids.name())) }
     }
 
@@ -83,33 +80,9 @@ impl Settings<'_> {
         if self.get().ids == ZoneIds::Names { self.names.name_imported(source) } else { Ok(()) }
     }
 
-    /// Fails unless every member can take part in a zone with a store.
-    pub fn check_store_support(&self) -> Result<()> {
-        self.check_members(ZoneSettings { store_writer: Some(0), ..ZoneSettings::default() })
-    }
-
     fn store(&self, key: &str, name: Option<&str>) -> Result<()> {
         let value = name.map(|name| name.as_bytes().to_vec());
         self.delegate.propose(&Command::SetSys { key: key.to_owned(), value }).map(drop)
-    }
-
-    /// Fails unless every member can follow `settings`.
-    fn check_members(&self, settings: ZoneSettings) -> Result<()> {
-        let members = self.replica.applied_state().membership.members;
-        self.replica.state().read(&mut |state| {
-            for (id, member) in &members {
-                let version = announced(state, *id)?.unwrap_or(BEFORE_ANNOUNCEMENTS);
-                if let Some(setting) = settings.unsupported_by(version) {
-                    return Err(Error::Unavailable(format!(
-                        "member {} ({id}) has command version {version}, which does not support {setting}: upgrade \
-                         nexus-fuse on every member to {} first",
-                        member.name,
-                        env!("CARGO_PKG_VERSION")
-                    )));
-                }
-            }
-            Ok(())
-        })
     }
 
     /// Recalls all current write delegations, and waits for their holders to release them. Unlike a reader, it never

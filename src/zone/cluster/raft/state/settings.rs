@@ -1,11 +1,10 @@
 //! The settings that all members of a zone follow: its mode, and the meaning of its user and group ids.
 //!
 //! Each is a `sys` record that holds the value's name, and is absent for the default. Every build can apply such a
-//! record, so replicas never diverge. A value names the command version that members need in order to follow it.
+//! record, so replicas never diverge.
 
 use std::fmt;
 
-use nexus_kernel::command::ZONE_STORE_VERSION;
 use nexus_kernel::model::{self, keys};
 use nexus_kernel::{MetaRead, Result, Table};
 use serde::{Deserialize, Serialize};
@@ -16,8 +15,6 @@ use crate::cluster::store::records::{SETTING, Setting};
 pub const MODE_KEY: &str = "zone/mode";
 /// The `sys` key of the [`ZoneIds`].
 pub const IDS_KEY: &str = "zone/ids";
-/// The command version that introduced these settings.
-const SETTINGS_VERSION: u8 = 13;
 
 /// When a change to a zone returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -56,14 +53,6 @@ impl ZoneMode {
         match self {
             ZoneMode::Strong => false,
             ZoneMode::Fast | ZoneMode::Eventual => true,
-        }
-    }
-
-    /// The command version that every member needs.
-    pub fn required_version(self) -> u8 {
-        match self {
-            ZoneMode::Strong => 0,
-            ZoneMode::Fast | ZoneMode::Eventual => SETTINGS_VERSION,
         }
     }
 }
@@ -105,15 +94,6 @@ impl ZoneIds {
     pub fn named(name: &str) -> Option<ZoneIds> {
         ZoneIds::ALL.iter().copied().find(|ids| ids.name() == name)
     }
-
-    /// The command version that every member needs.
-    pub fn required_version(self) -> u8 {
-        match self {
-            // `Own` stores the creators' ids, so 0.1.0 (de83ad5) sees what it would in a numeric zone.
-            ZoneIds::Numeric | ZoneIds::Own => 0,
-            ZoneIds::Names => SETTINGS_VERSION,
-        }
-    }
 }
 
 impl fmt::Display for ZoneIds {
@@ -153,15 +133,6 @@ impl ZoneSettings {
         let mode = mode.and_then(|name| ZoneMode::named(&String::from_utf8_lossy(name)));
         let ids = ids.map(|name| ZoneIds::named(&String::from_utf8_lossy(name)).unwrap_or(ZoneIds::Own));
         ZoneSettings { mode: mode.unwrap_or_default(), ids: ids.unwrap_or_default(), store_writer: None }
-    }
-
-    /// Describes a setting that a build with command version `version` cannot follow, if there is one.
-    pub(crate) fn unsupported_by(self, version: u8) -> Option<String> {
-        if self.store_writer.is_some() && version < ZONE_STORE_VERSION {
-            return Some("a store for the zone".to_owned());
-        }
-        let mode = (version < self.mode.required_version()).then(|| format!("mode {}", self.mode));
-        mode.or_else(|| (version < self.ids.required_version()).then(|| format!("--ids {}", self.ids)))
     }
 }
 

@@ -1,45 +1,83 @@
-//! Command version negotiation, which allows rolling upgrades.
+//! The command versions that the members of a zone have announced.
 //!
-//! Each member announces in the state the newest command version that its build supports. No member proposes a command
-//! that another cannot apply.
+//! Each member stores the newest command version of its build in the zone's state. The lowest of them decides how an
+//! entry is applied, so every replica has the same result, also when it replays a log that an old release has written.
+//! [`crate::cluster::membership::versions`] says how a zone from old data reaches the current version.
 
+use std::collections::BTreeMap;
+
+use nexus_kernel::command::COMMAND_VERSION;
 use nexus_kernel::model::{self, keys};
-use nexus_kernel::{MetaRead, Result, Table};
+use nexus_kernel::{Result, Table};
 
 use crate::cluster::raft::log::entry::{MemberId, Membership};
 use crate::replica::State;
 
 /// The prefix of the `sys` keys that hold announced versions.
 pub const VERSION_PREFIX: &str = "version/";
-/// The version assumed for a member that has announced none: the last one before announcements existed.
-pub const BEFORE_ANNOUNCEMENTS: u8 = 6;
+/// The version of a member that has announced none, such as the founder during a zone's first entries.
+const UNANNOUNCED: u8 = 6;
+/// The command version from which replicas enforce write delegations.
+pub const DELEGATION_VERSION: u8 = 10;
+/// The command version below which a member could send zeros in place of content.
+const ZONE_CONTENT_VERSION: u8 = 16;
+/// The command version from which replicas check the conditions of commands.
+pub const SAVES_VERSION: u8 = 18;
+/// The command version of release 0.5.0, the oldest that this build shares a zone with.
+pub const OLDEST_PEER_VERSION: u8 = 19;
+/// What the others announce for an absent member whose own announcement is older than that. It holds no zone back,
+/// and since no build has it, the member replaces it when it returns.
+pub const ASSUMED: u8 = u8::MAX;
+
+// Every peer can apply every command. A newer command must not be proposed until all members have announced it.
+const _: () = assert!(COMMAND_VERSION == OLDEST_PEER_VERSION);
 
 /// The `sys` key of a member's announced version.
 pub fn version_key(id: MemberId) -> String {
     format!("{VERSION_PREFIX}{id}")
 }
 
-/// The version that a member has announced.
-pub fn announced(state: &dyn MetaRead, id: MemberId) -> Result<Option<u8>> {
-    let found = state.get(Table::Sys, &keys::sys(&version_key(id)))?;
-    found.map(|bytes| model::decode("version of a member", &bytes)).transpose()
+/// The refusal of a member, joiner or inviter that is older than [`OLDEST_PEER_VERSION`].
+pub fn too_old(who: &str) -> String {
+    format!(
+        "{who} runs a release older than 0.5.0, or did when the zone last heard from it: stop it, and start nexus-fuse \
+         {} on the same data",
+        env!("CARGO_PKG_VERSION")
+    )
 }
 
-/// The newest version that all members support, according to a replica's current state.
-pub fn agreed_version(state: &State, membership: &Membership) -> Result<u8> {
-    let mut version = 0;
-    state.read(&mut |state| {
-        version = agreed(state, membership)?;
-        Ok(())
-    })?;
-    Ok(version)
-}
+/// What each member of a zone has announced.
+#[derive(Clone)]
+pub struct Announcements(BTreeMap<MemberId, Option<u8>>);
 
-/// The newest version that all members support, according to `state`.
-pub fn agreed(state: &dyn MetaRead, membership: &Membership) -> Result<u8> {
-    let mut agreed = u8::MAX;
-    for id in membership.members.keys() {
-        agreed = agreed.min(announced(state, *id)?.unwrap_or(BEFORE_ANNOUNCEMENTS));
+impl Announcements {
+    pub fn read(state: &State, membership: &Membership) -> Result<Announcements> {
+        let mut versions = BTreeMap::new();
+        for id in membership.members.keys() {
+            let stored = state.fetch(Table::Sys, &keys::sys(&version_key(*id)))?;
+            versions.insert(*id, stored.map(|bytes| model::decode("version of a member", &bytes)).transpose()?);
+        }
+        Ok(Announcements(versions))
     }
-    Ok(if membership.members.is_empty() { BEFORE_ANNOUNCEMENTS } else { agreed })
+
+    /// The version that a member has announced.
+    pub fn of(&self, id: MemberId) -> Option<u8> {
+        *self.0.get(&id)?
+    }
+
+    /// The lowest version, at which the zone runs.
+    pub fn lowest(&self) -> u8 {
+        self.0.values().map(|version| version.unwrap_or(UNANNOUNCED)).min().unwrap_or(UNANNOUNCED)
+    }
+
+    /// The members whose announcement is older than [`OLDEST_PEER_VERSION`], each with that announcement.
+    pub fn old(&self) -> impl Iterator<Item = (MemberId, u8)> {
+        let announced = self.0.iter().filter_map(|(id, version)| Some((*id, (*version)?)));
+        announced.filter(|(_, version)| *version < OLDEST_PEER_VERSION)
+    }
+
+    /// Whether the zone's data is from a release before 0.3.0, and may still gain the zeros that those sent for content.
+    pub fn may_have_zeros(&self) -> bool {
+        self.lowest() < ZONE_CONTENT_VERSION
+    }
 }

@@ -8,8 +8,6 @@ use nexus_kernel::ports::metastore::Key;
 use nexus_kernel::ports::zone::APPLIED_KEY;
 use nexus_kernel::{Command, Table};
 
-/// The command version that introduced witnesses.
-pub const WITNESS_VERSION: u8 = 8;
 /// The `sys` key of the log index (a `u64`) that every member other than witnesses has reached. A witness retains the
 /// later entries, because it may be the only member that can pass them on.
 pub const EVERYWHERE_KEY: &str = "zone/everywhere";

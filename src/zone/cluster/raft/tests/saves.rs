@@ -1,6 +1,6 @@
 //! Tests of conditional commands, and of the files that failed creates leave behind.
 
-use nexus_kernel::command::{AttrChange, SAVES_VERSION};
+use nexus_kernel::command::AttrChange;
 use nexus_kernel::machine::required_version;
 use nexus_kernel::ports::saves::{SaveStep, Saves};
 use nexus_kernel::query::history::read;
@@ -8,6 +8,7 @@ use nexus_kernel::query::history::read;
 use super::delegation::three;
 use super::*;
 use crate::cluster::raft::saves::Condition;
+use crate::cluster::raft::state::versions::SAVES_VERSION;
 
 fn resize(zone: &RaftZone, ino: Ino, size: u64) -> Command {
     Command::SetAttr { ino, change: AttrChange { size: Some(size), ..AttrChange::default() }, now: zone.now() }
@@ -25,7 +26,7 @@ fn finish(zones: &[Arc<RaftZone>; 3]) {
 }
 
 #[test]
-fn a_condition_is_checked_when_it_is_applied_and_only_a_refusal_excludes_earlier_releases() {
+fn a_condition_is_checked_when_it_is_applied_and_only_a_refusal_is_recorded() {
     let cluster = Cluster::new();
     let zones = strong(&cluster);
     let [other, zone, _] = &zones;

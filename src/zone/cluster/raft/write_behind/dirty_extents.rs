@@ -155,24 +155,19 @@ impl DirtyExtents {
         self.runs.insert(at, extent);
     }
 
-    /// The commands that commit this layer, in order. A single one suffices if the command `version` supports it.
-    pub fn commands(&self, ino: Ino, version: u8) -> Vec<Command> {
+    /// The command that commits this layer, unless it is empty.
+    pub fn command(&self, ino: Ino) -> Option<Command> {
         let (store, kill_privileges, now) = (self.store, self.kill_privileges, self.now);
         if let Some(now) = self.touched {
-            return vec![Command::SetAttr { ino, change: AttrChange::default(), now }];
+            return Some(Command::SetAttr { ino, change: AttrChange::default(), now });
         }
-        if self.writes.len() > 1 {
-            let writes = self.writes.clone();
-            let many = Command::WriteMany { ino, writes, store, kill_privileges, now };
-            if many.version() <= version {
-                return vec![many];
+        match &self.writes[..] {
+            [] => None,
+            [FileRange { offset, pieces }] => {
+                Some(Command::Write { ino, offset: *offset, pieces: pieces.clone(), store, kill_privileges, now })
             }
+            _ => Some(Command::WriteMany { ino, writes: self.writes.clone(), store, kill_privileges, now }),
         }
-        let one = |FileRange { offset, pieces }: &FileRange| {
-            let (offset, pieces) = (*offset, pieces.clone());
-            Command::Write { ino, offset, pieces, store, kill_privileges, now }
-        };
-        self.writes.iter().map(one).collect()
     }
 
     /// Applies the layer to an inode. Writes that fill holes count as allocated only once they are committed.

@@ -62,9 +62,6 @@ pub trait Sink: Send + Sync {
         u64::MAX
     }
 
-    /// The newest command version that all members support.
-    fn version(&self) -> u8;
-
     /// Reads an inode, without buffered writes.
     fn inode(&self, ino: Ino) -> Result<Option<Inode>>;
 
@@ -514,12 +511,11 @@ impl Shared {
 
     fn settle_with(&self, ino: Ino, then: &Command) -> Option<Result<Outcome>> {
         let round = self.state.lock().take(ino)?;
-        let commands = round.layer.commands(ino, self.sink.version());
-        let [write] = commands.as_slice() else {
+        let Some(write) = round.layer.command(ino) else {
             self.run(vec![round]);
             return None;
         };
-        let [written, answer] = self.sink.propose_in_order(write, then);
+        let [written, answer] = self.sink.propose_in_order(&write, then);
         self.end_all(vec![round], vec![written.map(drop)]);
         Some(answer)
     }
@@ -531,22 +527,21 @@ impl Shared {
 
     /// Proposes the layers and returns the result of each.
     fn propose(&self, rounds: &[Round]) -> Vec<Result<()>> {
-        let version = self.sink.version();
-        let commands = |round: &Round| round.layer.commands(round.ino, version);
-        let mut queues: Vec<_> = rounds.iter().map(|round| commands(round).into_iter()).collect();
-        let mut results: Vec<Result<()>> = rounds.iter().map(|_| Ok(())).collect();
-        // Propose one command per file at a time, and continue with a file only while it succeeds.
-        loop {
-            let left = queues.iter_mut().zip(&results).enumerate().filter(|(_, (_, result))| result.is_ok());
-            let (places, heads): (Vec<usize>, Vec<Command>) =
-                left.filter_map(|(place, (queue, _))| Some((place, queue.next()?))).unzip();
-            if heads.is_empty() {
-                break;
+        let mut places = Vec::new();
+        let mut commands = Vec::new();
+        for (place, round) in rounds.iter().enumerate() {
+            if let Some(command) = round.layer.command(round.ino) {
+                places.push(place);
+                commands.push(command);
             }
-            for (place, answer) in places.into_iter().zip(self.sink.propose_all(&heads)) {
-                if let Some(result) = results.get_mut(place) {
-                    *result = answer.map(drop);
-                }
+        }
+        let mut results: Vec<Result<()>> = rounds.iter().map(|_| Ok(())).collect();
+        if commands.is_empty() {
+            return results;
+        }
+        for (place, answer) in places.into_iter().zip(self.sink.propose_all(&commands)) {
+            if let Some(result) = results.get_mut(place) {
+                *result = answer.map(drop);
             }
         }
         results
@@ -562,7 +557,7 @@ impl Shared {
         let mut commands = Vec::new();
         for Lost { ino, layers, .. } in &lost {
             for layer in layers.iter().filter(|layer| !layer.is_touch()) {
-                commands.extend(layer.commands(*ino, self.sink.version()));
+                commands.extend(layer.command(*ino));
             }
         }
         self.sink.reject(&commands, &first.error);

@@ -24,9 +24,7 @@ impl Shared {
             // If the file has changed in any other way, the writes may have been applied and then replaced.
             if (now.mtime, now.size) == (before.mtime, before.size) {
                 *result = self.propose(std::slice::from_ref(round)).into_iter().collect();
-            } else if round.layer.over(now).mtime == now.mtime
-                && round.layer.commands(round.ino, self.sink.version()).len() == 1
-            {
+            } else if round.layer.over(now).mtime == now.mtime {
                 *result = Ok(());
             }
         }

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 
 use fastrand::Rng;
 use nexus_drivers::metastore::MemoryMetastore;
-use nexus_kernel::command::{AttrChange, COMMAND_VERSION, NewKind, RangeOp, SmallBytes};
+use nexus_kernel::command::{AttrChange, NewKind, RangeOp, SmallBytes};
 use nexus_kernel::machine::extents;
 use nexus_kernel::model::{BlobSlice, Extent, keys};
 use nexus_kernel::ports::content::NoContent;
@@ -29,9 +29,7 @@ fn zone() -> DirectZone {
 }
 
 fn apply(zone: &DirectZone, layer: &DirtyExtents, ino: Ino) {
-    // One command and several commands must give the same result.
-    let version = if layer.bytes().is_multiple_of(2) { COMMAND_VERSION } else { 6 };
-    for command in layer.commands(ino, version) {
+    if let Some(command) = layer.command(ino) {
         zone.propose(&command).unwrap();
     }
 }
@@ -69,7 +67,6 @@ struct TestSink {
     passes: AtomicBool,
     opened: Condvar,
     waits: AtomicBool,
-    version: AtomicUsize,
     seen: Mutex<Vec<Command>>,
     sent_ahead: Mutex<Vec<Span>>,
     lost: Mutex<Vec<Ino>>,
@@ -87,7 +84,6 @@ impl TestSink {
             passes: AtomicBool::new(false),
             opened: Condvar::new(),
             waits: AtomicBool::new(false),
-            version: AtomicUsize::new(COMMAND_VERSION.into()),
             seen: Mutex::default(),
             sent_ahead: Mutex::default(),
             lost: Mutex::default(),
@@ -145,10 +141,6 @@ impl Sink for TestSink {
         let first = self.propose_all(std::slice::from_ref(first)).remove(0);
         self.seen.lock().push(then.clone());
         [first, self.zone.propose(then)]
-    }
-
-    fn version(&self) -> u8 {
-        self.version.load(Ordering::SeqCst) as u8
     }
 
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
@@ -300,7 +292,7 @@ fn contiguous_writes_merge_with_a_combined_checksum() {
         one.pieces[0].crc = crc32c::crc32c(part);
         layer.add(&one);
     }
-    let commands = layer.commands(Ino(5), COMMAND_VERSION);
+    let commands = Vec::from_iter(layer.command(Ino(5)));
     let [Command::Write { pieces, offset: 0, .. }] = commands.as_slice() else { panic!("{commands:?}") };
     let piece = BlobSlice { len: 60_000, blob: BlobId(9), blob_offset: 100, crc: crc32c::crc32c(&bytes) };
     assert_eq!((pieces.as_slice(), layer.len(), layer.bytes()), ([piece].as_slice(), 1, 60_000));
@@ -387,11 +379,10 @@ fn following_command_is_proposed_with_the_writes_if_possible() {
     let inode = behind.settle_with(ino, &touch).unwrap().unwrap().inode.unwrap().1;
     assert_eq!((inode.size, inode.mtime), (10, then), "in their order");
     assert!(behind.shared.is_clean() && sink.seen.lock().len() == 2);
-    // A layer that needs several commands is proposed separately, first.
-    sink.version.store(6, Ordering::SeqCst);
+    // Several writes are one command too.
     behind.write(write(ino, 20, 10, 300, 2)).unwrap();
     behind.write(write(ino, 40, 10, 500, 3)).unwrap();
-    assert!(behind.settle_with(ino, &touch).is_none());
+    behind.settle_with(ino, &touch).unwrap().unwrap();
     assert!(behind.shared.is_clean() && sink.seen.lock().len() == 4 && sink.size(ino) == 50);
     // The write and the command fail independently.
     *sink.fails.lock() = Some(Error::Io("no majority".into()));
@@ -440,24 +431,6 @@ fn failed_write_is_reported_per_handle_and_drops_later_writes() {
     assert_eq!(behind.settle(ino), Err(Error::Stale));
     behind.released(ino, 3);
     assert!(behind.shared.state.lock().lost.is_empty());
-}
-
-/// Members too old for `WriteMany` get one command per write, in order, and none after a failed one.
-#[test]
-fn older_members_get_one_command_per_write() {
-    let (sink, behind, ino) = begin(NEVER);
-    sink.version.store(6, Ordering::SeqCst);
-    for n in 0..3 {
-        behind.write(write(ino, 10 * n, 5, 1000 * n, n as u32)).unwrap();
-    }
-    behind.flush(ino, HANDLE).unwrap();
-    assert_eq!((sink.seen.lock().len(), sink.size(ino)), (3, 25));
-    *sink.fails.lock() = Some(Error::Stale);
-    for n in 3..6 {
-        behind.write(write(ino, 10 * n, 5, 1000 * n, n as u32)).unwrap();
-    }
-    assert_eq!(behind.sync(ino, HANDLE), Err(Error::Stale));
-    assert_eq!((sink.seen.lock().len(), sink.size(ino)), (4, 25));
 }
 
 #[test]
@@ -592,7 +565,7 @@ fn readers_never_see_less_than_was_acknowledged() {
 fn commands_of(write: &FileWrite) -> Vec<Command> {
     let mut layer = DirtyExtents::default();
     layer.add(write);
-    layer.commands(write.ino, COMMAND_VERSION)
+    Vec::from_iter(layer.command(write.ino))
 }
 
 #[test]

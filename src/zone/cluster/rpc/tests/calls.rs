@@ -31,9 +31,12 @@ fn unary_calls_round_trip() {
         assert_eq!(client.held(&[Ino(1), Ino(2), Ino(4)], None, TIMEOUT).await, Ok(vec![Ino(2), Ino(4)]));
         assert_eq!(client.held(&[Ino(1), Ino(2), Ino(4)], Some(4), TIMEOUT).await, Ok(vec![Ino(4)]));
         let part = |offset: u64, bytes: usize| Part { blob: BlobId(9), offset, bytes: vec![3; bytes].into() };
-        assert_eq!(client.keep_content(vec![part(0, 10), part(20, 5)], &[BlobId(9)], TIMEOUT).await, Ok(()));
-        assert_eq!(client.keep_content(vec![part(25, MAX_BATCH)], &[], TIMEOUT).await, Ok(()));
-        let too_much = client.keep_content(vec![part(0, MAX_BATCH + 1)], &[], TIMEOUT).await;
+        assert_eq!(
+            client.keep_content(Lane::Content, vec![part(0, 10), part(20, 5)], &[BlobId(9)], TIMEOUT).await,
+            Ok(())
+        );
+        assert_eq!(client.keep_content(Lane::Content, vec![part(25, MAX_BATCH)], &[], TIMEOUT).await, Ok(()));
+        let too_much = client.keep_content(Lane::Content, vec![part(0, MAX_BATCH + 1)], &[], TIMEOUT).await;
         assert!(matches!(too_much, Err(CallError::Protocol(_))));
         let kept = client.kept_content(&[BlobId(9), BlobId(1)], TIMEOUT).await.unwrap();
         let kept: Vec<Vec<_>> = kept.iter().map(|ranges| ranges.iter().collect()).collect();

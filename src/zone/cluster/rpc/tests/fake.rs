@@ -13,6 +13,7 @@ use tokio::runtime::{Builder, Runtime};
 use crate::cluster::pki::testing::TestClock;
 use crate::cluster::pki::*;
 use crate::cluster::raft::{Entry, Member, MemberId, Payload, Position, ProcessId, QuiesceOffer, Vote};
+use crate::cluster::replication::serving::Gaps;
 use crate::cluster::replication::{Part, Ranges};
 use crate::cluster::rpc::*;
 
@@ -64,6 +65,10 @@ impl PeerAuthorizer for Arc<Fake> {
             true => Admission::Revoked,
             false => Admission::Member,
         }
+    }
+
+    fn check_content(&self, _: ZoneId) -> ContentCheck {
+        ContentCheck::Unconfirmed
     }
 }
 
@@ -211,16 +216,33 @@ impl Peer for Arc<Fake> {
         })
     }
 
-    fn fetch_blob(&self, caller: Caller, range: BlobRange) -> RpcFuture<'_, BoxStream<Result<Bytes, RpcError>>> {
+    fn health(&self, _: Caller) -> RpcFuture<'_, PeerHealth> {
+        Box::pin(async { Ok(PeerHealth::default()) })
+    }
+
+    fn fetch_state(&self, _: Caller) -> RpcFuture<'_, BoxStream<Result<Bytes, RpcError>>> {
+        Box::pin(async { Err(RpcError::Denied("it has no state".into())) })
+    }
+
+    fn replica_bytes(&self, _: ZoneId, _: Token) -> RpcFuture<'_, u64> {
+        Box::pin(async { Ok(0) })
+    }
+
+    fn fetch_blob(
+        &self,
+        caller: Caller,
+        range: BlobRange,
+        _: Gaps,
+    ) -> RpcFuture<'_, BoxStream<Result<Padded, RpcError>>> {
         self.called(caller);
         Box::pin(async move {
             match range.blob.0 {
                 1 => {
                     let bytes = Bytes::from(vec![9; range.len as usize]);
-                    Ok(Box::pin(stream::iter([Ok(bytes)])) as BoxStream<_>)
+                    Ok(Box::pin(stream::iter([Ok(bytes.into())])) as BoxStream<_>)
                 }
                 2 => Ok(Box::pin(stream::iter([
-                    Ok(Bytes::from_static(b"ab")),
+                    Ok(Bytes::from_static(b"ab").into()),
                     Err(RpcError::Unavailable("gone".into())),
                 ])) as BoxStream<_>),
                 _ => Err(RpcError::NotFound("no such blob".into())),
@@ -237,7 +259,7 @@ impl Peer for Arc<Fake> {
                 return Err(RpcError::Denied("the invitation was used, or is not of this zone".into()));
             }
             let ca = self.ca.lock();
-            let certificate = ca.sign(&request.csr, CLIENT, &*self.clock);
+            let certificate = ca.sign(&request.csr, CLIENT, |_| Default::default(), &*self.clock);
             let certificate = certificate.map_err(|error| RpcError::Invalid(error.to_string()))?;
             Ok(Joined {
                 certificate: certificate.into(),
@@ -380,7 +402,7 @@ impl Fixture {
 
 pub(super) fn member(ca: &ZoneCa, id: MemberId, clock: &TestClock) -> NodeIdentity {
     let key = NodeKey::create().unwrap();
-    let der = ca.sign(&key.csr().unwrap(), id, clock).unwrap();
+    let der = ca.sign(&key.csr().unwrap(), id, |_| Default::default(), clock).unwrap();
     key.identity(&der, ca.certificate(), clock).unwrap()
 }
 

@@ -139,8 +139,8 @@ fn certificates_requests_and_keys() {
     let ca = ZoneCa::create(ZONE, &*clock).unwrap();
     let key = NodeKey::create().unwrap();
     let csr = key.csr().unwrap();
-    let der = ca.sign(&csr, CLIENT, &*clock).unwrap();
-    fuzz(200, &csr, |bytes| ca.sign(bytes, CLIENT, &*clock).is_ok());
+    let der = ca.sign(&csr, CLIENT, |_| Default::default(), &*clock).unwrap();
+    fuzz(200, &csr, |bytes| ca.sign(bytes, CLIENT, |_| Default::default(), &*clock).is_ok());
     let (taken, rounds) = fuzz(201, &der, |bytes| match PeerCertificate::verify(bytes, ca.certificate(), &*clock) {
         Ok(certificate) => {
             assert_eq!(bytes, der, "the signature covers the whole certificate");

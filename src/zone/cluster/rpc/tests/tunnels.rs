@@ -47,7 +47,7 @@ fn a_host_forwards_only_between_current_members_of_which_one_is_its_guest() {
 
     let caller = ServedZones::default().add_tunnels(ZONE, CLIENT);
     let to_guest = client(&fixture.identity, GUEST);
-    to_guest.target().allow_tunnels(&caller, GUEST);
+    to_guest.target().set_zone(&caller, std::sync::Weak::new(), GUEST);
     caller.set_peers(BTreeMap::from([(SERVER, to_host.clone()), (GUEST, to_guest.clone())]));
     let caller_to_host = to_host.clone();
     runtime.spawn(async move { caller.stand_by(&caller_to_host, Evidence::NewConnection).await });

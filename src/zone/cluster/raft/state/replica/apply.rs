@@ -1,6 +1,5 @@
 //! Applies committed entries to the memtable, each command exactly once, and tells the rest of the node what they changed.
 
-use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::machine::{self, Applied};
 use nexus_kernel::model::keys;
 use nexus_kernel::{Command, Error, Ino, Lsn, MetaRead, Outcome, Result, Table};
@@ -15,6 +14,7 @@ use crate::cluster::raft::proposal::batch::{Batch, DedupResult, Session, is_dete
 use crate::cluster::raft::saves::{Condition, Marks};
 use crate::cluster::raft::state::listener::Change;
 use crate::cluster::raft::state::settings::ZoneMode;
+use crate::cluster::raft::state::versions::{DELEGATION_VERSION, SAVES_VERSION};
 use crate::cluster::raft::state::{proposers, witness};
 use crate::cluster::store::rules;
 use crate::replica::{Reader, State};
@@ -124,6 +124,7 @@ impl Replica {
     }
 
     fn check_condition(&self, state: &State, at: Position, condition: &Condition) -> Result<()> {
+        // An old log must replay as it was applied when it was written.
         if self.is_witness || self.command_version() < SAVES_VERSION {
             return Ok(());
         }
@@ -150,7 +151,7 @@ impl Replica {
         }
         // Check the named inodes first: executing the command could fail on state that the delegation's holder has
         // since changed.
-        let held = (self.command_version() >= delegation::DELEGATION_VERSION).then_some(&self.held);
+        let held = (self.command_version() >= DELEGATION_VERSION).then_some(&self.held);
         held.map_or(Ok(()), |held| held.admit(by, command, &[]))?;
         let mut applied = {
             let view = state.view.read_recursive();

@@ -1,6 +1,7 @@
 //! [`CachedRecords`]: the values from the `sys` table that every command needs, kept in memory.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use nexus_kernel::model::keys;
 use nexus_kernel::{Command, Result, Table, machine};
@@ -8,15 +9,15 @@ use parking_lot::RwLock;
 
 use crate::cluster::raft::log::entry::Membership;
 use crate::cluster::raft::state::settings::{IDS_KEY, MODE_KEY, ZoneSettings};
-use crate::cluster::raft::state::versions::{VERSION_PREFIX, agreed_version};
+use crate::cluster::raft::state::versions::{Announcements, VERSION_PREFIX};
 use crate::cluster::store::records::SETTING;
 use crate::replica::State;
 
-/// The pause flag, the command version and the settings. Only the holder of the apply lock changes them.
+/// The pause flag, the announcements and the settings. Only the holder of the apply lock changes them.
 pub(super) struct CachedRecords {
     /// Whether the state has a pause marker at [`machine::PAUSED_KEY`].
     is_paused: AtomicBool,
-    command_version: AtomicU8,
+    announcements: RwLock<Arc<Announcements>>,
     /// Whether the entry being applied announces a member's command version.
     is_version_announced: AtomicBool,
     settings: RwLock<ZoneSettings>,
@@ -26,7 +27,7 @@ impl CachedRecords {
     pub fn read(state: &State, membership: &Membership) -> Result<CachedRecords> {
         Ok(CachedRecords {
             is_paused: AtomicBool::new(pause_mark(state)?.is_some()),
-            command_version: AtomicU8::new(agreed_version(state, membership)?),
+            announcements: RwLock::new(Arc::new(Announcements::read(state, membership)?)),
             is_version_announced: AtomicBool::new(false),
             settings: RwLock::new(read_settings(state)?),
         })
@@ -36,9 +37,8 @@ impl CachedRecords {
         self.is_paused.load(Ordering::Acquire)
     }
 
-    /// The newest command version that all members support.
-    pub fn command_version(&self) -> u8 {
-        self.command_version.load(Ordering::Acquire)
+    pub fn announcements(&self) -> Arc<Announcements> {
+        self.announcements.read().clone()
     }
 
     pub fn settings(&self) -> ZoneSettings {
@@ -78,7 +78,7 @@ impl CachedRecords {
     }
 
     pub fn reload_command_version(&self, state: &State, membership: &Membership) -> Result<()> {
-        self.command_version.store(agreed_version(state, membership)?, Ordering::Release);
+        *self.announcements.write() = Arc::new(Announcements::read(state, membership)?);
         Ok(())
     }
 }

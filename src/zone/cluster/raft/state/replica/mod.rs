@@ -52,6 +52,7 @@ use crate::cluster::raft::log::entry::MemberId;
 use crate::cluster::raft::offline::Disconnection;
 use crate::cluster::raft::proposal::pending::Pending;
 use crate::cluster::raft::saves::{Lateness, Marks, StaleReads};
+use crate::cluster::raft::state::versions::Announcements;
 use crate::replica::State;
 
 pub use applied_state::{AppliedState, read_applied_state};
@@ -199,7 +200,12 @@ impl Replica {
 
     /// The newest command version that all members support.
     pub fn command_version(&self) -> u8 {
-        self.records.command_version()
+        self.announcements().lowest()
+    }
+
+    /// The command versions that the members have announced.
+    pub fn announcements(&self) -> Arc<Announcements> {
+        self.records.announcements()
     }
 
     /// A number that grows whenever the membership may have changed, even if it has changed back since.

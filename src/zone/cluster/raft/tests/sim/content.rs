@@ -11,8 +11,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use futures_util::{StreamExt, stream};
-use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::{BlobId, Command, Error};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
@@ -21,9 +19,7 @@ use super::host::{Host, Running, ZONE, open_replicas, open_wal};
 use super::{FAULT_PERIOD, World, client, member, setting};
 use crate::cluster::raft::engine::tests::seeded;
 use crate::cluster::raft::inline::{CONTENT_SEQ, InlineContent, InlinePart, InlineSink};
-use crate::cluster::raft::{
-    Append, AppendReply, Batch, Entry, GroupLog, MemberId, Payload, Position, Role, Vote, version_key,
-};
+use crate::cluster::raft::{Batch, GroupLog, MemberId, Payload, Role};
 
 const WRITE_BYTES: u64 = 200;
 
@@ -56,12 +52,6 @@ impl Zone {
     async fn new(mut world: World) -> Zone {
         world.found().await;
         let voters = world.hosts.len() as u64;
-        // One more, for a witness.
-        for id in (1..=voters + 1).map(MemberId) {
-            let value = Some(nexus_kernel::model::encode(&SAVES_VERSION).unwrap().to_vec());
-            let announce = Command::SetSys { key: version_key(id), value };
-            client::propose(world.running().next().unwrap(), &announce, false).await.unwrap().unwrap();
-        }
         // Lost messages may have left a member without its vote.
         let membership = world.running().next().unwrap().group.status().membership;
         let most = membership.voters.iter().map(|voters| voters.len() as u64 / 2).min().unwrap();
@@ -234,29 +224,6 @@ fn a_witness_gets_no_earlier_content_and_the_leader_admits_no_more() {
         }
         assert!(zone.running(zone.voters as usize).replica.applied() > 0);
         assert!(timeout(Duration::from_secs(1), zone.write(zone.running(0))).await.is_err());
-        zone.check();
-    });
-}
-
-#[test]
-fn a_witness_purges_the_content_that_an_old_leader_sends() {
-    simulate(1, undisturbed, async |mut zone| {
-        for _ in 0..5 {
-            zone.add_witness().await;
-            sleep(Duration::from_secs(1)).await;
-        }
-        let witness = zone.running(zone.voters as usize);
-        let status = witness.group.status();
-        let batch = batch_with(Write { by: MemberId(1), number: 1 }.part(), MemberId(2));
-        let position = Position { term: status.term, index: status.applied.unwrap().index + 1 };
-        let append = Append {
-            vote: Vote { term: status.term, candidate: status.leader.unwrap(), committed: true },
-            previous: status.applied,
-            committed: status.applied,
-            entries: vec![Entry { position, payload: Payload::Proposals(batch.encode().unwrap()) }],
-        };
-        let reply = witness.group.on_replicate(stream::iter([append]).boxed()).next().await;
-        assert_eq!(reply, Some(Ok(AppendReply::Matched(Some(position)))));
         zone.check();
     });
 }

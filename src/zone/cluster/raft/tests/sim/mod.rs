@@ -24,7 +24,6 @@ use fastrand::Rng;
 use nexus_kernel::Command;
 
 use crate::cluster::raft::engine::tests::seeded;
-use crate::cluster::raft::read::lease_grantor::LEASE_VERSION;
 use crate::cluster::raft::{GroupConfig, Member, MemberId, Role, version_key};
 use client::{Common, REGISTER, Read, Swap, SwapResult, number};
 use host::{Host, Running};
@@ -128,7 +127,7 @@ impl World {
             }
         }
         for id in (1..=self.hosts.len() as u64).map(MemberId) {
-            let value = nexus_kernel::model::encode(&LEASE_VERSION).unwrap().to_vec();
+            let value = nexus_kernel::model::encode(&nexus_kernel::command::COMMAND_VERSION).unwrap().to_vec();
             let command = Command::SetSys { key: version_key(id), value: Some(value) };
             client::propose(&first, &command, false).await.unwrap().unwrap();
         }
