@@ -56,6 +56,6 @@ impl VolumeBuilder {
         let VolumeBuilder { config, options, service_stores } = self;
         let location = cloud::prepare_new_volume(&config)?;
         let dir = DataDir::open_or_create(&config.data, config.drivers, location)?;
-        Volume::open_with(dir, &config, &service_stores, options)
+        Volume::open(dir, &config, Some(&service_stores), options)
     }
 }

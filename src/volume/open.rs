@@ -36,17 +36,17 @@ const USAGE_INTERVAL: Duration = Duration::from_secs(600);
 impl Volume {
     /// Opens the volume in `dir`, and finishes creating it if it is new. Most programs use
     /// [`VolumeBuilder`](crate::VolumeBuilder), which also locks or creates the directory.
-    pub fn open(dir: DataDir, config: &Config, options: FsOptions) -> Result<Volume> {
-        open(dir, config, None, options, Purpose::Serve, None, None)
+    /// With `stores`, it loads the services that it last had, on those.
+    pub fn open(
+        dir: DataDir,
+        config: &Config,
+        stores: Option<&ServiceStoreConfig>,
+        options: FsOptions,
+    ) -> Result<Volume> {
+        open(dir, config, stores, options, Purpose::Serve, None, None)
     }
 
-    /// Opens the volume in `dir` as [`Volume::open`] does, and loads the services that it last had, on these
-    /// stores.
-    pub fn open_with(dir: DataDir, config: &Config, stores: &ServiceStoreConfig, options: FsOptions) -> Result<Volume> {
-        open(dir, config, Some(stores), options, Purpose::Serve, None, None)
-    }
-
-    /// Opens the volume in `dir` as [`Volume::open_with`] does, to go on serving the clients of the process that has
+    /// Opens the volume in `dir` as [`Volume::open`] does, to go on serving the clients of the process that has
     /// just closed it; see [`NexusFs::resume`].
     pub fn resume(
         dir: DataDir,

@@ -133,7 +133,7 @@ pub(super) fn run_on(
     let made = !folder.is_finished();
     let fs_options =
         FsOptions { atime: options.atime_policy(), read_only: options.is_read_only(), caching_client: true };
-    let volume = Arc::new(Volume::open_with(folder, &plan.config, &extras.stores, fs_options)?);
+    let volume = Arc::new(Volume::open(folder, &plan.config, Some(&extras.stores), fs_options)?);
     volume.cache_manager().set_disk_full_policy(options.room_policy(DiskFullPolicy::default()));
     volume.fs().set_hard(options.hard == Some(true));
     volume.gc().set_verify_policy(options.verify_policy(volume.gc().verify_policy()));

@@ -149,7 +149,7 @@ fn restore_into(
     let _ = fs::remove_file(work.join(last_mount::FILE));
     let store_key = if dir.identity().cloud.is_some() { config.store_key.clone() } else { None };
     let config = Config { data: work.to_owned(), cloud: None, store_key, store_backup, ..config.clone() };
-    let open = |dir| Volume::open(dir, &config, FsOptions::default());
+    let open = |dir| Volume::open(dir, &config, None, FsOptions::default());
     let opened = open(dir);
     let is_complete = match &opened {
         Ok(volume) => volume.engine.content.never_sent().is_empty() && volume.engine.content.missing().is_empty(),

@@ -18,7 +18,7 @@ fn a_zone_keeps_its_files_when_their_store_is_removed() {
     let settings = Settings { data, memory: Some(ByteSize(64 << 20)), ..Settings::default() };
     let config = settings.resolve(&Environment::default()).unwrap();
     let data_dir = DataDir::open_or_create(&config.data, config.drivers, None).unwrap();
-    let volume = Volume::open(data_dir, &config, FsOptions::default()).unwrap();
+    let volume = Volume::open(data_dir, &config, None, FsOptions::default()).unwrap();
     volume.zone_manager().listen("127.0.0.1:0".parse().unwrap(), Vec::new()).unwrap();
     let url = format!("file://{}", dir.path().join("other").display()).parse().unwrap();
     let other = StoreLocation { coding: Codec::default(), url, endpoint: None, region: None, credentials: None };

@@ -72,7 +72,7 @@ fn a_volume_without_its_metastore_is_not_taken_for_a_new_one() {
     let root_meta = Layout::of(&config.data).root_meta;
     std::fs::remove_file(&root_meta).unwrap();
     let data_dir = DataDir::open_or_create(&config.data, config.drivers, None).unwrap();
-    let error = Volume::open(data_dir, &config, FsOptions::default()).err().unwrap();
+    let error = Volume::open(data_dir, &config, None, FsOptions::default()).err().unwrap();
     assert!(matches!(&error, Error::Damaged { problem, .. } if problem.contains("root.redb is missing")), "{error}");
     assert!(!root_meta.exists());
 }

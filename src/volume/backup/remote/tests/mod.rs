@@ -69,7 +69,7 @@ impl Fixture {
     fn try_open(&self, config: &Config) -> crate::Result<Volume> {
         let cloud = crate::cloud::new_place(config)?;
         let dir = DataDir::open_or_create(&config.data, config.drivers, cloud)?;
-        Volume::open(dir, config, FsOptions::default())
+        Volume::open(dir, config, None, FsOptions::default())
     }
 
     fn restore(&self, data: &str) -> crate::Result<Restored> {
