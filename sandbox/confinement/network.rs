@@ -88,7 +88,7 @@ pub fn start_relay(sandbox: &Sandbox, sockets: Channel, packets: Option<OwnedFd>
         let socket = channel.receive()?.and_then(|(_, mut fds)| fds.pop());
         socket.ok_or_else(|| io::Error::other("the sandbox gives no socket of this kind"))
     };
-    Relay::start_with(&sandbox.network, Box::new(inside), packets, sandbox.interceptor.clone())
+    Relay::start(&sandbox.network, Box::new(inside), packets, sandbox.interceptor.clone())
         .map_err(|error| Error::Confine(error.to_string()))
 }
 

@@ -13,7 +13,7 @@
 //! let monitor = nexus_relay::prepare_namespace()?;
 //! // In the process that stays outside:
 //! let rules = nexus_relay::Rules { allow_host: vec!["@rust".into()], ..Default::default() };
-//! let relay = nexus_relay::Relay::start(&[rules], inside, monitor)?;
+//! let relay = nexus_relay::Relay::start(&[rules], inside, monitor, None)?;
 //! // When the command has ended:
 //! relay.finish();
 //! for connection in relay.take_events() {

@@ -40,16 +40,12 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Starts to relay what every element of `rules` allows. Without any element, nothing is allowed.
+    /// Starts to relay what every element of `rules` allows. Without any element, nothing is allowed. An
+    /// `interceptor` puts secrets into the requests to their hosts.
     ///
     /// `monitor` is what [`prepare_namespace`](crate::prepare_namespace) returned. This reads the process's proxy
     /// variables, and raises its soft limit on open files to the hard limit.
-    pub fn start(rules: &[Rules], inside: Inside, monitor: Option<OwnedFd>) -> Result<Relay, Error> {
-        Self::start_with(rules, inside, monitor, None)
-    }
-
-    /// Starts a relay that also puts secrets into the requests to their hosts.
-    pub fn start_with(
+    pub fn start(
         rules: &[Rules],
         inside: Inside,
         monitor: Option<OwnedFd>,

@@ -65,7 +65,7 @@ pub fn run(args: &MetricsArgs) -> CommandResult {
 
 fn subject(volume: &VolumeState) -> Option<Subject<'_>> {
     match volume {
-        VolumeState::Running { status, zone_stores } => Some(Subject::running(status).with_zone_stores(zone_stores)),
+        VolumeState::Running { status, zone_stores } => Some(Subject::running(status, zone_stores)),
         VolumeState::Unresponsive { name, health, .. } => Some(Subject::unresponsive(name, health)),
         VolumeState::NotMounted { .. } | VolumeState::Foreign { .. } | VolumeState::Remote { .. } => None,
     }

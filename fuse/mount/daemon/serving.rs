@@ -123,7 +123,7 @@ pub(super) fn serve_opened(
                 let server = Arc::downgrade(&running.server);
                 http.set_ready(move || {
                     let server = server.upgrade()?;
-                    Some(Snapshot::with_zone_stores(&server.status(), &server.zone_stores()))
+                    Some(Snapshot::of(&server.status(), &server.zone_stores()))
                 });
             }
             if let Some(takeover) = takeover {

@@ -67,14 +67,9 @@ impl Snapshot {
         Snapshot { metrics, obstacles }
     }
 
-    /// Takes the metrics and the readiness from a status.
-    pub fn of(status: &Status) -> Snapshot {
-        Snapshot::with_zone_stores(status, &ZoneStoreMap::new())
-    }
-
     /// Takes the metrics and the readiness from a status, and from the stores of its zones.
-    pub fn with_zone_stores(status: &Status, stores: &ZoneStoreMap) -> Snapshot {
-        let metrics = Report::of(&[Subject::running(status).with_zone_stores(stores)]).into_text();
+    pub fn of(status: &Status, stores: &ZoneStoreMap) -> Snapshot {
+        let metrics = Report::of(&[Subject::running(status, stores)]).into_text();
         Snapshot { metrics, obstacles: obstacles(&status.health.conditions) }
     }
 }

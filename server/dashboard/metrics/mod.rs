@@ -29,14 +29,10 @@ pub struct Subject<'a> {
 }
 
 impl<'a> Subject<'a> {
-    pub fn running(status: &'a Status) -> Subject<'a> {
+    /// A volume whose daemon has reported its status and the stores of its zones.
+    pub fn running(status: &'a Status, stores: &'a ZoneStoreMap) -> Subject<'a> {
         let mount = status.mounts.first().map(|mount| mount.target.to_string_lossy()).unwrap_or_default();
-        Subject { mount, health: &status.health, status: Some(status), zone_stores: None }
-    }
-
-    /// Adds the stores of the volume's zones.
-    pub fn with_zone_stores(self, stores: &'a ZoneStoreMap) -> Subject<'a> {
-        Subject { zone_stores: Some(stores), ..self }
+        Subject { mount, health: &status.health, status: Some(status), zone_stores: Some(stores) }
     }
 
     /// A mount whose daemon does not respond.
