@@ -43,12 +43,13 @@ impl RightsArgs {
     pub fn spec(&self) -> CodedResult<RightsSpec> {
         let resolve = |paths: &[PathBuf]| paths.iter().map(|path| absolute(path)).collect::<Result<Vec<_>, _>>();
         let (hide, read_only) = (self.hide.clone(), self.read_only.clone());
-        let mut scope = Scope { read: resolve(&self.read)?, write: resolve(&self.write)?, hide, read_only }.decode();
-        scope.protects_git |= self.protect_git;
+        let (read, write) = (resolve(&self.read)?, resolve(&self.write)?);
+        let mut scope = Scope { read, write, hide, read_only, ..Scope::default() };
+        scope.protects_git = self.protect_git;
         let dir = std::env::current_dir().ok().filter(|dir| !connect::has_server() && find::around(dir).is_some());
         rules::add_patterns(&mut scope, if self.write.is_empty() { dir.as_deref() } else { None })?;
         scope.containment.push(self.containment.get());
-        Ok(RightsSpec { agent: self.agent.clone(), scope: scope.encode(), dir: dir.map(RawPath) })
+        Ok(RightsSpec { agent: self.agent.clone(), scope, dir: dir.map(RawPath) })
     }
 }
 

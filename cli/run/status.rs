@@ -106,7 +106,7 @@ pub fn is_inside() -> bool {
 
 impl Status {
     pub fn new(run: &NewRun, sandbox: &Sandbox, containment: &[Containment]) -> Status {
-        let scope = run.scope.decode();
+        let scope = run.scope.clone();
         let text = |path: &PathBuf| path.display().to_string();
         let is_held = |pattern: &String| scope.holding.roles.get(pattern).is_some_and(|role| role.holds());
         let (hold, read_only) = scope.read_only.into_iter().partition(is_held);

@@ -58,13 +58,13 @@ pub struct AddArgs {
 pub fn run(args: AddArgs, mount: &MountFlag) -> CommandResult {
     let AddArgs { name, owner, read, write, hide, read_only, protect_git, containment, timeout, ttl } = args;
     let resolve = |paths: &[PathBuf]| paths.iter().map(|path| absolute(path)).collect::<Result<Vec<_>, _>>();
-    let mut scope = Scope { read: resolve(&read)?, write: resolve(&write)?, hide, read_only }.decode();
-    scope.protects_git |= protect_git;
+    let (read, write) = (resolve(&read)?, resolve(&write)?);
+    let mut scope = Scope { read, write, hide, read_only, ..Scope::default() };
+    scope.protects_git = protect_git;
     rules::add_patterns(&mut scope, None)?;
     let mut containment = containment.get();
     containment.timeout_sec = timeout;
     scope.containment.push(containment);
-    let scope = scope.encode();
     let volume = mount.volume_of(scope.write.iter().chain(&scope.read))?;
     let warnings = rules::check(&volume, &RightsSpec { scope: scope.clone(), ..RightsSpec::default() }, false);
     let done = format!("added agent {name}");

@@ -4,7 +4,7 @@ use nexus_client::find::Volume;
 use nexus_control::calls;
 use nexus_errors::error;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::{AgentInfo, DecodedScope};
+use nexus_services::api::{AgentInfo, Scope};
 
 use crate::exit::CommandResult;
 use crate::output::{Format, describe_containment, field, table};
@@ -30,7 +30,7 @@ pub fn one(volume: &Volume, name: &str, format: Format) -> CommandResult {
     lines.extend(facts(&agent).map(|(label, value)| field(label, value)));
     for (title, scope) in [("Scope", &agent.scope), ("Scope of the latest run", &agent.run_scope)] {
         if let Some(scope) = scope {
-            lines.extend([String::new(), title.to_owned()].into_iter().chain(rules(&scope.decode())));
+            lines.extend([String::new(), title.to_owned()].into_iter().chain(rules(scope)));
         }
     }
     format.print(&lines, &agent)
@@ -47,7 +47,7 @@ fn facts(agent: &AgentInfo) -> [(&'static str, String); 6] {
     ]
 }
 
-fn rules(scope: &DecodedScope) -> Vec<String> {
+fn rules(scope: &Scope) -> Vec<String> {
     let mut lines = Vec::new();
     lines.extend(scope.read.iter().map(|path| field("Read", printable(&path.0))));
     lines.extend(scope.write.iter().map(|path| field("Write", printable(&path.0))));

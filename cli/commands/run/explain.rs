@@ -33,7 +33,7 @@ pub(super) fn lines(explanation: Explanation) -> Vec<String> {
         Some(PromptSource::Acp) => lines.push(field("Steps", "at each prompt, by --acp")),
         None => {}
     }
-    let scope = new.scope.decode();
+    let scope = &new.scope;
     lines.extend(scope.read.iter().map(|path| field("Read", printable(&path.0))));
     lines.extend(scope.write.iter().map(|path| field("Write", printable(&path.0))));
     lines.extend(scope.hide.iter().map(|pattern| field("Hide", describe_pattern(pattern))));

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use nexus_client::notice::shell_word;
 use nexus_errors::{CodedResult, error};
 use nexus_sandbox::Sandbox;
-use nexus_services::api::{DecodedScope, Holding, RawPath, RuleRole};
+use nexus_services::api::{Holding, RawPath, RuleRole, Scope};
 use nexus_services::escape_pattern;
 
 use super::Inputs;
@@ -80,7 +80,7 @@ impl Inputs {
     /// A pattern as the scope has it, unless it is a path of the host.
     fn in_view(&self, pattern: &str) -> Option<String> {
         let Ok(Pattern::View(pattern)) = classify(pattern, self.site.top(), &self.machine) else { return None };
-        let mut scope = DecodedScope::default();
+        let mut scope = Scope::default();
         scope.hide.push(pattern);
         narrow(scope, &self.site, &self.policy.preset_patterns).hide.pop()
     }

@@ -42,7 +42,7 @@ use nexus_mount::confine::secrets::HostEnvironment;
 use nexus_mount::mounting::FS_TYPE;
 use nexus_sandbox::{FuseMount, Sandbox};
 use nexus_services::api::context::Reader;
-use nexus_services::api::{Containment, DecodedScope, Launch, RightsSpec};
+use nexus_services::api::{Containment, Launch, RightsSpec, Scope};
 
 use self::additions::{Additions, in_place};
 use self::flags::Flags;
@@ -132,9 +132,8 @@ pub(crate) struct Inputs {
 
 impl Inputs {
     /// Refuses rules that go by name where another spelling of the name reaches the same file.
-    fn check_spellings(&self, scope: &DecodedScope) -> CodedResult<()> {
-        let has_rules =
-            |scope: &DecodedScope| scope.protects_git || !scope.hide.is_empty() || !scope.read_only.is_empty();
+    fn check_spellings(&self, scope: &Scope) -> CodedResult<()> {
+        let has_rules = |scope: &Scope| scope.protects_git || !scope.hide.is_empty() || !scope.read_only.is_empty();
         let top = self.site.top();
         let is_guarded = has_rules(scope) || has_rules(&self.answers.registered);
         if !self.site.is_tracked() || !is_guarded || !self.machine.host.ignores_case(top) {
@@ -348,19 +347,19 @@ impl Inputs {
         env
     }
 
-    fn context(&self, scope: &DecodedScope) -> CodedResult<Option<PlannedContext>> {
+    fn context(&self, scope: &Scope) -> CodedResult<Option<PlannedContext>> {
         let rules = &self.policy.rules;
         let Some(manifest) = rules.context.clone() else { return Ok(None) };
         if self.site.is_tracked() {
             return Err(error!(Unsupported, "--context reads a volume, and a tracked directory is in none"));
         }
         let reader =
-            Reader::Run { agent: self.answers.agent.clone(), owner: rules.owner.clone(), scope: scope.encode() };
+            Reader::Run { agent: self.answers.agent.clone(), owner: rules.owner.clone(), scope: scope.clone() };
         Ok(Some(PlannedContext { manifest, reader, dir: Path::new(Launch::FILES).join("context") }))
     }
 
     /// The command starts in the first of these that it can see.
-    fn working_dirs(&self, scope: &DecodedScope) -> Vec<PathBuf> {
+    fn working_dirs(&self, scope: &Scope) -> Vec<PathBuf> {
         let project = self.site.project().map(|project| &project.path);
         let mut dirs = Vec::new();
         if let Some(here) = &self.machine.current_dir
@@ -407,21 +406,21 @@ impl Inputs {
         all
     }
 
-    fn to_check(&self, scope: DecodedScope) -> Option<RightsSpec> {
+    fn to_check(&self, scope: Scope) -> Option<RightsSpec> {
         let named = Some(self.answers.agent.clone());
         match &self.site {
-            Site::Volume { .. } => Some(RightsSpec { agent: named, scope: scope.encode(), dir: None }),
+            Site::Volume { .. } => Some(RightsSpec { agent: named, scope, dir: None }),
             Site::Server(remote) => {
                 // Another user's agent may have the default name. The start then chooses a free one.
                 let agent = if self.policy.rules.agent.is_some() { named } else { None };
-                Some(RightsSpec { agent, scope: remote::for_server(scope, &remote.top).encode(), dir: None })
+                Some(RightsSpec { agent, scope: remote::for_server(scope, &remote.top), dir: None })
             }
             // The daemon has no view of these files before the start.
             Site::Tracked { .. } | Site::Workspace(_) => None,
         }
     }
 
-    fn new_run(&self, mut scope: DecodedScope, sandbox: &Sandbox) -> NewRun {
+    fn new_run(&self, mut scope: Scope, sandbox: &Sandbox) -> NewRun {
         let Policy { rules, detach, .. } = &self.policy;
         if let Some(remote) = self.site.remote() {
             scope = remote::for_server(scope, &remote.top);
@@ -435,7 +434,7 @@ impl Inputs {
             agent: self.answers.agent.clone(),
             may_rename: rules.agent.is_none(),
             owner: rules.owner.clone(),
-            scope: scope.encode(),
+            scope,
             branch: rules.branch.clone(),
             keep_sec: rules.keep_snapshot.map_or(DEFAULT_KEEP_SEC, |keep| keep.sec),
             project: self.site.is_tracked().then(|| RawPath(self.site.top().to_owned())),

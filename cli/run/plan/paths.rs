@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use nexus_errors::{CodedResult, error};
 use nexus_sandbox::Resolved;
-use nexus_services::api::{DecodedScope, RawPath};
+use nexus_services::api::{RawPath, Scope};
 use nexus_services::escape_pattern;
 
 use crate::machine::Machine;
@@ -36,7 +36,7 @@ impl Given {
 
 /// The rules that the daemon applies, and those that the sandbox does.
 pub struct Divided {
-    pub scope: DecodedScope,
+    pub scope: Scope,
     pub host: HostPaths,
 }
 
@@ -52,7 +52,7 @@ pub struct HostPaths {
 
 pub fn divide(given: &Given, rules: &Rules, site: &Site, machine: &Machine) -> CodedResult<Divided> {
     let top = site.top();
-    let mut scope = DecodedScope::default();
+    let mut scope = Scope::default();
     scope.protects_git = rules.protect_git;
     let mut host = HostPaths::default();
     for (paths, in_view, on_host) in
@@ -147,7 +147,7 @@ pub fn classify(pattern: &str, top: &Path, machine: &Machine) -> CodedResult<Pat
 }
 
 /// Rewrites the patterns that would match more than is meant. `of_preset` are those that the user has not asked for.
-pub fn narrow(mut scope: DecodedScope, site: &Site, of_preset: &[String]) -> DecodedScope {
+pub fn narrow(mut scope: Scope, site: &Site, of_preset: &[String]) -> Scope {
     let is_in_package = site.project_or_top().iter().any(|name| PACKAGE_DIRS.iter().any(|dir| name == *dir));
     for pattern in scope.hide.iter_mut().chain(&mut scope.read_only) {
         if let Some(project) = site.project()

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use nexus_client::notice::shell_word;
-use nexus_services::api::DecodedScope;
+use nexus_services::api::Scope;
 
 use super::Inputs;
 use super::paths::{Pattern, classify};
@@ -26,7 +26,7 @@ pub enum Obstacle {
 
 impl Inputs {
     /// Returns the paths at, above and below which no directory may be plain.
-    pub(super) fn excluded_from_plain_builds(&self, scope: &DecodedScope) -> Result<Vec<PathBuf>, Obstacle> {
+    pub(super) fn excluded_from_plain_builds(&self, scope: &Scope) -> Result<Vec<PathBuf>, Obstacle> {
         let rules = &self.policy.rules;
         let top = self.site.top();
         if !self.site.is_tracked() {

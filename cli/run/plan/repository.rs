@@ -9,7 +9,7 @@ use nexus_errors::CodedResult;
 use nexus_hostfs::LINKED_GIT_DIR;
 use nexus_kernel::util::text::printable;
 use nexus_sandbox::{Bind, FileCopy, Sandbox};
-use nexus_services::api::DecodedScope;
+use nexus_services::api::Scope;
 use nexus_services::escape_pattern;
 use nexus_services::secrets::credentials::without_credentials;
 
@@ -44,7 +44,7 @@ pub struct LinkedRepository {
 }
 
 impl LinkedRepository {
-    pub fn add_to(&self, scope: &mut DecodedScope, sandbox: &mut Sandbox) {
+    pub fn add_to(&self, scope: &mut Scope, sandbox: &mut Sandbox) {
         scope.hide.extend(self.hide.iter().cloned());
         scope.read_only.extend(self.read_only.iter().cloned());
         sandbox.part_of_fuse = Some(Bind { source: self.in_view.clone(), target: self.path.clone() });

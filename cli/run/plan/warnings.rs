@@ -9,7 +9,7 @@ use nexus_client::notice::shell_word;
 use nexus_git_syntax::config_value;
 use nexus_kernel::util::text::Printable;
 use nexus_sandbox::Sandbox;
-use nexus_services::api::{DecodedScope, RawPath};
+use nexus_services::api::{RawPath, Scope};
 use rustix::fs::FileType;
 
 use super::git_link::GitLink;
@@ -34,9 +34,9 @@ pub struct Review<'a> {
     /// The patterns that the user has not typed.
     pub preset_patterns: &'a [String],
     /// The run's scope, with the patterns in the user's words.
-    pub scope: &'a DecodedScope,
+    pub scope: &'a Scope,
     /// The scope that its agent was registered with.
-    pub registered: &'a DecodedScope,
+    pub registered: &'a Scope,
     /// The canonical paths of `--plain`.
     pub plain: &'a [PathBuf],
     pub sandbox: &'a Sandbox,

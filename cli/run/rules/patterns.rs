@@ -7,7 +7,7 @@ use nexus_client::find::{self, Volume};
 use nexus_client::notice::warn;
 use nexus_control::calls;
 use nexus_errors::{CodedResult, error};
-use nexus_services::api::{DecodedScope, RightsSpec};
+use nexus_services::api::{RightsSpec, Scope};
 use nexus_services::escape_pattern;
 
 use crate::machine::Machine;
@@ -66,7 +66,7 @@ pub fn git_patterns(writable: &[PathBuf], machine: &Machine) -> CodedResult<Vec<
 }
 
 /// Completes the patterns of a command that has only paths in the volume. `dir` is where it writes by default.
-pub fn add_patterns(scope: &mut DecodedScope, dir: Option<&Path>) -> CodedResult<()> {
+pub fn add_patterns(scope: &mut Scope, dir: Option<&Path>) -> CodedResult<()> {
     let machine = Machine::of_process();
     for pattern in scope.hide.iter_mut().chain(&mut scope.read_only) {
         // Otherwise it stays as it is, and the daemon's check says that it matches nothing.
@@ -85,7 +85,7 @@ pub fn add_patterns(scope: &mut DecodedScope, dir: Option<&Path>) -> CodedResult
 /// Asks the daemon what will not apply as it seems to be meant. Any other mistake is for the request that uses the rules
 /// to report.
 pub fn check(volume: &Volume, rights: &RightsSpec, on_branch: bool) -> Warnings {
-    let has_patterns = !(rights.scope.hide.is_empty() && rights.scope.read_only.is_empty());
+    let has_patterns = rights.scope.protects_git || !rights.scope.hide.is_empty() || !rights.scope.read_only.is_empty();
     Warnings(match volume.call(calls::check_rules(rights.clone(), on_branch)) {
         Ok(warnings) => warnings,
         Err(_) if on_branch && !has_patterns => Vec::new(),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use nexus_client::find::Volume;
 use nexus_control::calls;
 use nexus_errors::CodedResult;
-use nexus_services::api::{Containment, DecodedScope, Level};
+use nexus_services::api::{Containment, Level, Scope};
 
 use super::Site;
 use crate::policy::Policy;
@@ -17,7 +17,7 @@ pub struct Answers {
     /// The daemon's files with data or secrets.
     pub private_paths: Vec<PathBuf>,
     /// The scope that the agent has from `agent add`.
-    pub registered: DecodedScope,
+    pub registered: Scope,
     /// The network rules and limits of the agent and its owners, which a run can only narrow.
     pub inherited: Vec<Containment>,
 }
@@ -67,7 +67,7 @@ fn inherited(site: &Site, agent: &str, policy: &Policy) -> CodedResult<Vec<Conta
 }
 
 /// The scope that the agent has from `agent add`, if any.
-pub(super) fn registered_scope(volume: &Volume, agent: &str) -> Option<DecodedScope> {
+pub(super) fn registered_scope(volume: &Volume, agent: &str) -> Option<Scope> {
     let agents = volume.call(calls::list_agents(Some(agent.to_owned()))).ok()?;
-    Some(agents.first()?.scope.as_ref()?.decode())
+    agents.first()?.scope.clone()
 }

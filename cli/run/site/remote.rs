@@ -11,7 +11,7 @@ use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::MountOptions;
 use nexus_mount::remote::RemoteOptions;
 use nexus_remote::{ConnectOptions, Endpoint, Workspace};
-use nexus_services::api::DecodedScope;
+use nexus_services::api::Scope;
 use nexus_services::escape_pattern;
 
 use super::{KERNEL_DIRS, Project, SYSTEM_DIRS, Site};
@@ -152,7 +152,7 @@ pub fn inner_path(typed: &Path) -> CodedResult<PathBuf> {
 }
 
 /// Turns the paths that the command sees below `top` into those of the server.
-pub fn for_server(mut scope: DecodedScope, top: &Path) -> DecodedScope {
+pub fn for_server(mut scope: Scope, top: &Path) -> Scope {
     let of_secrets = scope.holding.masked.iter_mut().chain(&mut scope.holding.unliftable);
     for RawPath(path) in scope.read.iter_mut().chain(&mut scope.write).chain(of_secrets) {
         *path = Path::new("/").iter().chain(path.strip_prefix(top).unwrap_or(path)).collect();
@@ -172,19 +172,15 @@ pub fn for_server(mut scope: DecodedScope, top: &Path) -> DecodedScope {
 
 #[cfg(test)]
 mod tests {
-    use nexus_services::api::Scope;
 
     use super::*;
 
     #[test]
     fn the_server_gets_paths_from_its_own_top() {
-        let scope = |write: &[&str], hide: &[&str]| {
-            Scope {
-                write: write.iter().map(|path| RawPath(path.into())).collect(),
-                hide: hide.iter().map(ToString::to_string).collect(),
-                ..Scope::default()
-            }
-            .decode()
+        let scope = |write: &[&str], hide: &[&str]| Scope {
+            write: write.iter().map(|path| RawPath(path.into())).collect(),
+            hide: hide.iter().map(ToString::to_string).collect(),
+            ..Scope::default()
         };
         let seen = scope(&["/work", "/work/app"], &["/work/app/*.key", "**/.env", "work/x"]);
         assert_eq!(for_server(seen, "/work".as_ref()), scope(&["/", "/app"], &["/app/*.key", "**/.env", "work/x"]));

@@ -97,7 +97,7 @@ impl<'a> Session<'a> {
             let request = Request::ServeRun { agent, generation, replaces: self.site.top().to_owned(), quota_bytes };
             self.site.volume().client()?.ask_with_fd(&request, device.as_fd(), STEP_TIMEOUT)?;
         }
-        if self.new.scope.decode().holding.needs_overlay() {
+        if self.new.scope.holding.needs_overlay() {
             for notice in self.site.volume().call(calls::held_notices(Some(number)))? {
                 self.warn(notice);
             }
@@ -107,7 +107,7 @@ impl<'a> Session<'a> {
 
     fn start_in_workspace(&self, remote: &Remote, quota_bytes: Option<u64>, device: OwnedFd) -> CodedResult<()> {
         let mut confinement = Confinement { run: None, scope: self.new.scope.clone(), quota_bytes };
-        if self.new.scope.decode().holding.needs_overlay() {
+        if self.new.scope.holding.needs_overlay() {
             confinement.run = Some(remote.hold(HoldStep::Start)?.number);
         }
         self.serve(remote, &confinement, device).map_err(|error| self.explain_inner_paths(error))?;

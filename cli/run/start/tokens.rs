@@ -75,7 +75,7 @@ fn mask_in_project(plan: &mut Plan, project: &ProjectFiles, values: &Values) -> 
     let path = project.dir.join(Redaction::FILE);
     // The command cannot read what its user cannot.
     let Ok(content) = project.read(&path) else { return Ok(()) };
-    let mut scope = plan.run.scope.decode();
+    let scope = &mut plan.run.scope;
     if scope.hide.iter().any(|pattern| covers(pattern, &path)) {
         return Ok(());
     }
@@ -102,7 +102,6 @@ fn mask_in_project(plan: &mut Plan, project: &ProjectFiles, values: &Values) -> 
             scope.holding.masked.push(RawPath(path.clone()));
             scope.holding.unliftable.push(RawPath(path.clone()));
             scope.holding.redaction = Some(found);
-            plan.run.scope = scope.encode();
         }
     }
     if let Ok(settings) = serde_json::from_str(text.trim_start_matches('\u{feff}')) {

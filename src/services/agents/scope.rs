@@ -8,7 +8,7 @@ use nexus_kernel::util::text::printable;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{Action, Containment, Holding, RuleRole, Scope};
-use crate::encoding::{DecodedScope, StoredLimits, UnknownRule};
+use crate::encoding::{StoredLimits, UnknownRule};
 use crate::error::{Error, Result, invalid, refused};
 use crate::host::MountMap;
 use crate::namespaces::{Rules, Viewpoint, escape};
@@ -58,11 +58,10 @@ pub struct Rule {
 impl Limits {
     /// Resolves a scope as the caller sees it. For a sub-agent, it must not exceed the rights of the `parent` agent.
     pub fn new(given: &Scope, caller: &Viewpoint, parent: Option<&Viewpoint>, mounts: &MountMap) -> Result<Limits> {
-        if given.read.len() + given.write.len() > MAX_ENTRIES || given.hide.len() + given.read_only.len() > MAX_ENTRIES
-        {
+        let Scope { read, write, hide, read_only, protects_git, containment, holding, unknown } = given.clone();
+        if read.len() + write.len() > MAX_ENTRIES || hide.len() + read_only.len() + containment.len() > MAX_ENTRIES {
             return Err(refused!(LimitExceeded, "an agent has at most {MAX_ENTRIES} paths and {MAX_ENTRIES} patterns"));
         }
-        let DecodedScope { read, write, hide, read_only, protects_git, containment, holding, unknown } = given.decode();
         let (mut anchors, mut dirs, mut all, tree) = (Vec::new(), Vec::new(), Vec::new(), caller.tree());
         let paths = write.iter().map(|path| (path, true)).chain(read.iter().map(|path| (path, false)));
         for (path, is_writable) in paths {

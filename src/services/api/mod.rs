@@ -17,7 +17,6 @@ mod tasks;
 pub mod triggers;
 mod types;
 
-pub use crate::encoding::DecodedScope;
 pub use containment::{Connection, Containment, NetworkRules, SentRequest};
 pub use facts::{Cause, EventFacts};
 pub use holding::{Holding, Redaction, RuleRole};

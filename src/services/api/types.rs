@@ -5,7 +5,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::{Containment, Holding};
 pub use crate::RawPath;
+use crate::encoding::{StoredScope, UnknownRule};
 
 /// Which commands a caller may use. A level never widens a view.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -72,7 +74,7 @@ impl FromStr for Action {
 
 /// The files that an agent may use, as far as its owner may. Of nested paths, the innermost decides.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(from = "StoredScope", into = "StoredScope")]
 pub struct Scope {
     /// Readable files and directories.
     pub read: Vec<RawPath>,
@@ -81,8 +83,16 @@ pub struct Scope {
     /// Patterns of what does not exist for the agent. One that starts with a slash is an absolute path below a mount
     /// point; any other matches at every depth.
     pub hide: Vec<String>,
-    /// Patterns of what the agent cannot change, and perhaps [`Scope::PROTECT_GIT`].
+    /// Patterns of what the agent cannot change.
     pub read_only: Vec<String>,
+    /// Whether in git repositories it can change only what a commit needs.
+    pub protects_git: bool,
+    /// Network rules and resource limits, which all apply.
+    pub containment: Vec<Containment>,
+    /// Which of its changes are held for review.
+    pub holding: Holding,
+    /// The rules that this build cannot read. Nothing is granted under them.
+    pub unknown: Vec<UnknownRule>,
 }
 
 /// A relationship tuple in OpenFGA's notation. An object or user `file:PATH` stands for the file at that absolute path.

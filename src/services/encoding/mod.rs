@@ -9,4 +9,4 @@ mod rules;
 mod tests;
 
 pub use connection::is_denied_connection;
-pub use rules::{DecodedScope, StoredLimits, UnknownRule, is_containment};
+pub use rules::{StoredLimits, StoredScope, UnknownRule, is_containment};

@@ -9,6 +9,7 @@ use crate::agents::{Anchor, Limits, Rule};
 use crate::api::{Containment, Holding, Launch, RawPath, RuleRole, Scope};
 use crate::error::{Error, Result, invalid};
 
+const PROTECT_GIT: &str = "{protect-git";
 const CONTAINMENT_PREFIX: &str = "{containment ";
 const HOLDING_PREFIX: &str = "{holding ";
 const MAX_CONTAINMENT_BYTES: usize = 64 << 10;
@@ -27,12 +28,12 @@ enum Entry {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnknownRule {
     entry: String,
-    pub error: Error,
+    pub(crate) error: Error,
 }
 
 impl Entry {
     fn decode(text: &str, hides: bool) -> Entry {
-        if text == Scope::PROTECT_GIT && !hides {
+        if text == PROTECT_GIT && !hides {
             return Entry::ProtectGit;
         }
         if let Some(json) = text.strip_prefix(HOLDING_PREFIX) {
@@ -73,7 +74,7 @@ fn encode_containment(containment: &Containment) -> String {
 fn encode_entries(protects_git: bool, containment: &[Containment], unknown: &[UnknownRule]) -> Vec<String> {
     let mut entries = Vec::new();
     if protects_git {
-        entries.push(Scope::PROTECT_GIT.to_owned());
+        entries.push(PROTECT_GIT.to_owned());
     }
     for one in containment {
         if *one != Containment::default() {
@@ -84,80 +85,43 @@ fn encode_entries(protects_git: bool, containment: &[Containment], unknown: &[Un
     entries
 }
 
-/// A [`Scope`] with a field for each kind of rule.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
-pub struct DecodedScope {
-    /// Readable files and directories.
-    pub read: Vec<RawPath>,
-    /// Readable and writable ones.
-    pub write: Vec<RawPath>,
-    /// Patterns of what does not exist for the agent.
-    pub hide: Vec<String>,
-    /// Patterns of what it cannot change.
-    pub read_only: Vec<String>,
-    /// Whether in git repositories it can change only what a commit needs.
-    pub protects_git: bool,
-    /// Network rules and resource limits, which all apply.
-    pub containment: Vec<Containment>,
-    pub holding: Holding,
-    pub(crate) unknown: Vec<UnknownRule>,
+/// A [`Scope`] as requests and records have it, with its other rules as entries of `read_only`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct StoredScope {
+    read: Vec<RawPath>,
+    write: Vec<RawPath>,
+    hide: Vec<String>,
+    read_only: Vec<String>,
 }
 
-impl DecodedScope {
-    /// Returns the scope for a request.
-    pub fn encode(&self) -> Scope {
-        let mut read_only = self.read_only.clone();
-        read_only.extend(encode_entries(self.protects_git, &self.containment, &self.unknown));
-        if self.holding != Holding::default() {
-            read_only.push(format!("{HOLDING_PREFIX}{}", serde_json::to_string(&self.holding).unwrap_or_default()));
+impl From<Scope> for StoredScope {
+    fn from(scope: Scope) -> StoredScope {
+        let Scope { read, write, hide, mut read_only, protects_git, containment, holding, unknown } = scope;
+        read_only.extend(encode_entries(protects_git, &containment, &unknown));
+        if holding != Holding::default() {
+            read_only.push(format!("{HOLDING_PREFIX}{}", serde_json::to_string(&holding).unwrap_or_default()));
         }
-        Scope { read: self.read.clone(), write: self.write.clone(), hide: self.hide.clone(), read_only }
+        StoredScope { read, write, hide, read_only }
     }
 }
 
-impl Scope {
-    /// The entry of `read_only` that stands for `--protect-git`: in git repositories, the agent can change only what a
-    /// commit needs.
-    pub const PROTECT_GIT: &str = "{protect-git";
-
-    /// Separates the patterns from the other rules.
-    pub fn decode(&self) -> DecodedScope {
-        let mut decoded =
-            DecodedScope { read: self.read.clone(), write: self.write.clone(), ..DecodedScope::default() };
-        for (list, hides) in [(&self.hide, true), (&self.read_only, false)] {
+impl From<StoredScope> for Scope {
+    fn from(stored: StoredScope) -> Scope {
+        let mut scope = Scope { read: stored.read, write: stored.write, ..Scope::default() };
+        for (list, hides) in [(stored.hide, true), (stored.read_only, false)] {
             for text in list {
-                match Entry::decode(text, hides) {
-                    Entry::Pattern if hides => decoded.hide.push(text.clone()),
-                    Entry::Pattern => decoded.read_only.push(text.clone()),
-                    Entry::ProtectGit => decoded.protects_git = true,
-                    Entry::Containment(containment) => decoded.containment.push(containment),
-                    Entry::Holding(holding) => decoded.holding = holding,
-                    Entry::Unknown(rule) => decoded.unknown.push(rule),
+                match Entry::decode(&text, hides) {
+                    Entry::Pattern if hides => scope.hide.push(text),
+                    Entry::Pattern => scope.read_only.push(text),
+                    Entry::ProtectGit => scope.protects_git = true,
+                    Entry::Containment(containment) => scope.containment.push(containment),
+                    Entry::Holding(holding) => scope.holding = holding,
+                    Entry::Unknown(rule) => scope.unknown.push(rule),
                 }
             }
         }
-        decoded
-    }
-
-    /// Whether it has [`Scope::PROTECT_GIT`].
-    pub fn protects_git(&self) -> bool {
-        self.decode().protects_git
-    }
-
-    /// Whether an entry of `hide` or `read_only` is a pattern, and stands neither for `--protect-git` nor for limits.
-    pub fn is_pattern(entry: &str) -> bool {
-        matches!(Entry::decode(entry, false), Entry::Pattern)
-    }
-
-    /// Adds network rules and resource limits, if there are any.
-    pub fn contain(&mut self, containment: &Containment) {
-        self.read_only.extend(encode_entries(false, std::slice::from_ref(containment), &[]));
-    }
-
-    /// Its network rules and resource limits, as far as this release knows them.
-    pub fn containment(&self) -> Vec<Containment> {
-        self.decode().containment
+        scope
     }
 }
 
@@ -200,9 +164,8 @@ impl From<Limits> for StoredLimits {
 impl From<StoredLimits> for Limits {
     fn from(stored: StoredLimits) -> Limits {
         let StoredLimits { given, anchors, rules } = stored;
-        let DecodedScope { hide, read_only, holding, .. } = given.decode();
-        let mut limits =
-            Limits { given, given_patterns: [hide, read_only].concat(), anchors, holding, ..Limits::default() };
+        let given_patterns = [&given.hide[..], &given.read_only].concat();
+        let mut limits = Limits { holding: given.holding.clone(), given, given_patterns, anchors, ..Limits::default() };
         // The rules decide, not `given`: a run also has the `--protect-git` of its agent.
         for rule in rules {
             match Entry::decode(&rule.pattern, rule.hides) {

@@ -2,7 +2,6 @@
 
 use serde_json::{Value, json};
 
-use super::DecodedScope;
 use crate::agents::Limits;
 use crate::api::{Connection, Containment, Event, Launch, NetworkRules, RawPath, Scope, SentRequest};
 use crate::namespaces::Rules;
@@ -18,13 +17,13 @@ fn containment() -> Containment {
     Containment { network: Some(network), pids: Some(64), ..Containment::default() }
 }
 
-fn scope(read_only: &[&str]) -> Scope {
-    Scope { read_only: read_only.iter().map(|entry| (*entry).to_owned()).collect(), ..Scope::default() }
+fn stored_scope(read_only: &[&str]) -> Value {
+    json!({ "read": [], "write": [], "hide": [], "read_only": read_only })
 }
 
 fn stored_limits(given: &[&str], rules: &[&str]) -> Value {
     let rules: Vec<_> = rules.iter().map(|text| json!({ "base": null, "pattern": text, "hides": false })).collect();
-    json!({ "given": { "read": [], "write": [], "hide": [], "read_only": given }, "anchors": [], "rules": rules })
+    json!({ "given": stored_scope(given), "anchors": [], "rules": rules })
 }
 
 fn launch(argv: &[&str]) -> Launch {
@@ -44,20 +43,21 @@ fn event(op: &str, detail: &str) -> Event {
 
 #[test]
 fn a_released_scope_is_decoded_and_encoded_again() {
-    let write = vec![RawPath("/app".into())];
-    let released = Scope { write, hide: vec!["**/.env".into()], ..scope(&["{a,b}.lock", GIT, CONTAINMENT]) };
-    let decoded = released.decode();
+    let released =
+        json!({ "read": [], "write": ["/app"], "hide": ["**/.env"], "read_only": ["{a,b}.lock", GIT, CONTAINMENT] });
+    let decoded: Scope = serde_json::from_value(released.clone()).unwrap();
+    assert_eq!(decoded.write, [RawPath("/app".into())]);
     assert_eq!(decoded.hide, ["**/.env"]);
     assert_eq!(decoded.read_only, ["{a,b}.lock"]);
     assert!(decoded.protects_git);
     assert_eq!(decoded.containment, [containment()]);
-    assert_eq!(decoded.encode(), released);
+    assert_eq!(json!(decoded), released);
 }
 
 #[test]
 fn a_scope_without_limits_has_no_entry_for_them() {
-    let decoded = DecodedScope { containment: vec![Containment::default()], ..DecodedScope::default() };
-    assert_eq!(decoded.encode(), Scope::default());
+    let scope = Scope { containment: vec![Containment::default()], ..Scope::default() };
+    assert_eq!(json!(scope), stored_scope(&[]));
 }
 
 #[test]
@@ -81,7 +81,8 @@ fn given_patterns_have_the_indexes_of_their_rules() {
 fn unreadable_rules_are_kept_and_refused() {
     let too_long = format!("{CONTAINMENT}{}", " ".repeat(64 << 10));
     for entry in [OF_A_LATER_RELEASE, "{containment ", too_long.as_str()] {
-        assert_eq!(scope(&[entry]).decode().encode(), scope(&[entry]));
+        let scope: Scope = serde_json::from_value(stored_scope(&[entry])).unwrap();
+        assert_eq!(json!(scope), stored_scope(&[entry]));
         let record = stored_limits(&[entry], &[entry]);
         let limits: Limits = serde_json::from_value(record.clone()).unwrap();
         assert!(Rules::of(&[&limits]).is_err());

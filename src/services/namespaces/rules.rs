@@ -578,7 +578,7 @@ mod tests {
     /// A node that does not know the entry compiles it like any other, and must then refuse it.
     #[test]
     fn the_entry_that_protects_git_is_no_pattern() {
-        assert!(expand(crate::api::Scope::PROTECT_GIT).is_err());
+        assert!(expand("{protect-git").is_err());
     }
 
     #[test]

@@ -127,7 +127,7 @@ impl Scheduler {
             tasks.launch(&definition.program, script, rights, Duration::from_secs(definition.timeout_sec))?;
         launch.joins_output = true;
         // The rules of its view, which are added below, have no secrets.
-        let mut with_secrets = rights.scope.containment();
+        let mut with_secrets = rights.scope.containment.clone();
         with_secrets.retain(|one| one.secrets.is_some());
         launch.contain(&with_secrets);
         let (inputs, context) = self.gather(attempt, &task)?;

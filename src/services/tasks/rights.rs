@@ -56,6 +56,7 @@ pub fn confinement(call: Call<'_>, spec: &RightsSpec, default: Option<(Action, &
         write: rooted(&given.write)?,
         hide: given.hide.iter().map(pattern).collect::<Result<_>>()?,
         read_only: given.read_only.iter().map(pattern).collect::<Result<_>>()?,
+        ..given
     };
     let (root, mut sql) = (RawPath("/".into()), parts.db.read()?);
     let mut rights = Confinement {

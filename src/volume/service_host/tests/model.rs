@@ -148,7 +148,8 @@ impl World {
             fixture.ask(Request::AddMembers { group: group.into(), members: Vec::new() });
         }
         let (hide, read_only) = (vec!["secret".into()], vec!["git/config".into()]);
-        let scope = Scope { write: vec![raw("/a"), raw("/b")], read: vec![raw("/a/c")], hide, read_only };
+        let scope =
+            Scope { write: vec![raw("/a"), raw("/b")], read: vec![raw("/a/c")], hide, read_only, ..Scope::default() };
         fixture.ask(Request::AddAgent { name: "helper".into(), owner: Some("bob".into()), scope, ttl_sec: None });
         let model = Model { scope: BTreeMap::from([(a, 2), (b, 2), (c, 1)]), ..Model::default() };
         let views = VIEWERS.map(|viewer| fixture.view(viewer));
