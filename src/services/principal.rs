@@ -15,11 +15,13 @@ pub struct Caller {
     pub principal: Option<String>,
     /// The privilege level.
     pub level: Level,
+    /// The API token that it was identified by. The tokens that it makes for agents end when that one is revoked.
+    pub token_id: Option<String>,
 }
 
 impl Caller {
     /// The volume's owner.
-    pub const OWNER: Caller = Caller { principal: None, level: Level::Admin };
+    pub const OWNER: Caller = Caller { principal: None, level: Level::Admin, token_id: None };
 
     /// Whether the caller may use every command, on every file.
     pub fn is_admin(&self) -> bool {

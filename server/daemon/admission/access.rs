@@ -362,7 +362,7 @@ mod tests {
             let name = request.name() + if json["ask"]["at"].is_string() { " at" } else { "" };
             let needed = documented.remove(&*name).unwrap_or_else(|| panic!("{name} is not documented"));
             for level in [Level::Agent, Level::Operator, Level::Admin] {
-                let caller = Caller { principal: Some("user:bob".to_owned()), level };
+                let caller = Caller { principal: Some("user:bob".to_owned()), level, token_id: None };
                 assert_eq!(check_level(&caller, &request).is_ok(), level >= needed, "{name} as {level}");
             }
             assert_eq!(check_level(&Caller::OWNER, &request), Ok(()));
@@ -377,7 +377,7 @@ mod tests {
                 "zone": "share_with", "inode": 1, "name": "x", "ttl_sec": 1, "open": false, "mode": "strong", "ids": ids
             });
             let request: Request = serde_json::from_value(json!({ "do": "zone", "ask": ask })).unwrap();
-            check_level(&Caller { principal: Some("user:bob".to_owned()), level }, &request).is_ok()
+            check_level(&Caller { principal: Some("user:bob".to_owned()), level, token_id: None }, &request).is_ok()
         };
         assert!(!is_allowed("own", Level::Operator));
         assert!(is_allowed("own", Level::Admin) && is_allowed("names", Level::Operator));

@@ -37,7 +37,7 @@ impl Responder for ZoneOwners {
         if peer.token.is_some() || self.zones_of(peer.uid).is_empty() {
             return Err(not_an_owner());
         }
-        Ok(Caller { principal: Some(format!("uid {}", peer.uid)), level: Level::Agent })
+        Ok(Caller { principal: Some(format!("uid {}", peer.uid)), level: Level::Agent, token_id: None })
     }
 
     fn respond(&self, incoming: Incoming<'_>, _: &mut Parts<'_>) -> CodedResult<Reply> {

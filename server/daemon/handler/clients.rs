@@ -408,11 +408,7 @@ impl Login for Client {
                 };
                 return Ok(Reply::Runs { answer: RunReply::Workspace(origin) });
             }
-            let token = match &self.origin {
-                Origin::Remote { token, .. } => Some(&**token),
-                Origin::Local { token, .. } => token.as_deref(),
-            };
-            server.serve_client(&caller, token, request, parts)
+            server.serve_client(&caller, request, parts)
         })
     }
 }

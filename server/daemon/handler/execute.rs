@@ -38,8 +38,7 @@ impl VolumeServer {
     /// Asks the services. A new token gets the pin of the server's key.
     fn ask_services(&self, sender: Sender<'_>, request: &api::Request) -> CodedResult<api::Response> {
         let paths = sender.naming.mount_map(&*self.served.mounts);
-        let mut answer =
-            self.volume().service_manager().handle_with_token(sender.caller, sender.token, request, &paths)?;
+        let mut answer = self.volume().service_manager().handle(sender.caller, request, &paths)?;
         if let api::Response::Hooks(answer) = &mut answer
             && let HookResponse::Added { mounts, .. } = &mut **answer
         {
@@ -69,7 +68,7 @@ impl VolumeServer {
         fd: Option<OwnedFd>,
         parts: &mut Parts<'_>,
     ) -> CodedResult<Reply> {
-        let Sender { caller, naming, .. } = sender;
+        let Sender { caller, naming } = sender;
         let exports = self.served.mounts.exports();
         self.daemon.admit(&request)?;
         crate::backups::check_allowed(self.volume(), &request)?;

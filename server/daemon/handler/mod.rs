@@ -45,8 +45,6 @@ pub struct VolumeServer {
 #[derive(Clone, Copy)]
 struct Sender<'a> {
     caller: &'a Caller,
-    /// The token that the caller was identified by.
-    token: Option<&'a str>,
     naming: Naming<'a>,
 }
 
@@ -126,8 +124,7 @@ impl Responder for VolumeServer {
         }
         let Request::Connect { principal } = &request else {
             let naming = self.daemon.first_mount().map_or(Naming::Root, Naming::Mounts);
-            let token = peer.token.as_ref().map(|token| token.expose());
-            return self.serve_named(Sender { caller, token, naming }, request, fd, parts);
+            return self.serve_named(Sender { caller, naming }, request, fd, parts);
         };
         let is_other_user = peer.uid != 0 && peer.uid != rustix::process::geteuid().as_raw();
         if is_other_user && !caller.is_admin() && !self.clients.is_listening() {
@@ -144,19 +141,13 @@ impl Responder for VolumeServer {
 
 impl VolumeServer {
     /// Handles a request of one of the server's clients.
-    fn serve_client(
-        &self,
-        caller: &Caller,
-        token: Option<&str>,
-        request: Request,
-        parts: &mut Parts<'_>,
-    ) -> CodedResult<Reply> {
+    fn serve_client(&self, caller: &Caller, request: Request, parts: &mut Parts<'_>) -> CodedResult<Reply> {
         if request.is_local_only() {
             let refusal = denial(format!("{} works only on the server's own machine", request.name()));
             self.volume().service_manager().record_command(caller, &request.describe(), Some(&refusal.to_string()));
             return Err(refusal);
         }
-        let mut reply = self.serve_named(Sender { caller, token, naming: Naming::Root }, request, None, parts)?;
+        let mut reply = self.serve_named(Sender { caller, naming: Naming::Root }, request, None, parts)?;
         naming::paths_from_root(&mut reply, &self.served.mounts.locations());
         Ok(reply)
     }
@@ -169,7 +160,7 @@ impl VolumeServer {
         fd: Option<OwnedFd>,
         parts: &mut Parts<'_>,
     ) -> CodedResult<Reply> {
-        let Sender { caller, naming, .. } = sender;
+        let Sender { caller, naming } = sender;
         let _busy = self.runs.mark_busy();
         let access = Access::new(self.volume(), caller);
         let services = self.volume().service_manager();

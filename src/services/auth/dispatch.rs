@@ -86,7 +86,8 @@ fn create_token(
     }
     let limit = if call.caller.is_admin() { None } else { tokens::max_delegated_ttl_sec(&mut auth.db.read()?)? };
     let ttl_sec = limit.map_or(ttl_sec, |limit| limit.min(ttl_sec));
-    let spec = TokenSpec { principal: &principal, ttl_sec, label, branch: None, made_with: call.token_id };
+    let made_with = call.caller.token_id.as_deref();
+    let spec = TokenSpec { principal: &principal, ttl_sec, label, branch: None, made_with };
     let new_token = |(secret, token)| Response::NewToken { secret, token };
     let Some(branch) = branch else { return auth.create_token(spec).map(new_token) };
 

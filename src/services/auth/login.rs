@@ -128,7 +128,7 @@ impl Login {
         match self.auth.admit(other, None) {
             // It has been removed.
             Err(Error::Refused(problem)) => Err(Error::Denied(problem.to_string())),
-            found => Ok(Identified { caller: found?.caller(), ..own }),
+            found => Ok(Identified { caller: Caller { token_id: own.caller.token_id, ..found?.caller() }, ..own }),
         }
     }
 }

@@ -66,7 +66,8 @@ struct Admission {
 
 impl Admission {
     fn caller(&self) -> Caller {
-        Caller { principal: Some(self.principal.clone()), level: self.level }
+        let token_id = self.token.as_ref().map(|token| token.id.clone());
+        Caller { principal: Some(self.principal.clone()), level: self.level, token_id }
     }
 }
 

@@ -66,7 +66,7 @@ fn random_hex<const BYTES: usize>() -> Result<String> {
 }
 
 /// The id in an API token. The token still has to be verified.
-pub fn id_of(token: &str) -> Option<&str> {
+fn id_of(token: &str) -> Option<&str> {
     let id = token.strip_prefix(PREFIX)?.split(['_', '.']).next()?;
     id.bytes().all(|byte| byte.is_ascii_hexdigit()).then_some(id)
 }

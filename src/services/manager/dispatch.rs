@@ -2,7 +2,6 @@
 
 use super::Services;
 use crate::api::{Request, Response};
-use crate::auth::tokens;
 use crate::error::{Error, Result, refused};
 use crate::host::MountMap;
 use crate::parts::{Call, Loader, Route};
@@ -11,19 +10,7 @@ use crate::principal::{Caller, Principal};
 impl Services {
     /// Answers a request of `caller`, whose paths `mounts` translates.
     pub fn handle(&self, caller: &Caller, request: &Request, mounts: &MountMap) -> Result<Response> {
-        self.handle_with_token(caller, None, request, mounts)
-    }
-
-    /// Answers as [`Services::handle`] does. `token` is the one that the caller was identified by. The tokens that the
-    /// request makes for agents end when that one is revoked.
-    pub fn handle_with_token(
-        &self,
-        caller: &Caller,
-        token: Option<&str>,
-        request: &Request,
-        mounts: &MountMap,
-    ) -> Result<Response> {
-        let call = Call { token_id: token.and_then(tokens::id_of), mounts, ..self.call(caller) };
+        let call = Call { mounts, ..self.call(caller) };
         let Route { service, is_change, answer } = self.route(call, request)?;
         let is_unload = matches!(request, Request::Unload { .. });
         let result = if caller.level < request.level() {
@@ -54,14 +41,7 @@ impl Services {
 
     /// A call whose paths start at the volume's root.
     pub(crate) fn call<'a>(&'a self, caller: &'a Caller) -> Call<'a> {
-        Call {
-            caller,
-            token_id: None,
-            mounts: &self.from_root,
-            parts: &self.parts,
-            registry: &self.registry,
-            loader: self,
-        }
+        Call { caller, mounts: &self.from_root, parts: &self.parts, registry: &self.registry, loader: self }
     }
 
     /// Only the requests about the services themselves are the manager's own.

@@ -58,8 +58,6 @@ pub trait Loader {
 #[derive(Clone, Copy)]
 pub struct Call<'a> {
     pub caller: &'a Caller,
-    /// The id of the token that the caller was identified by.
-    pub token_id: Option<&'a str>,
     /// Translates the caller's paths.
     pub mounts: &'a MountMap,
     pub parts: &'a Parts,

@@ -142,12 +142,12 @@ impl Tasks {
                 let user = user.ok_or_else(|| added_by.removed())?.info;
                 let unprivileged = user.uid.map_or(HostUser::Nobody, HostUser::Uid);
                 let host_user = if user.level == Level::Admin { HostUser::Own } else { unprivileged };
-                Ok((Caller { principal, level: user.level }, host_user))
+                Ok((Caller { principal, level: user.level, token_id: None }, host_user))
             }
             Principal::Agent(name) => {
                 let agent = agents::named(&mut sql, &name)?.filter(|agent| agent.record.id == added_by.id);
                 agent.ok_or_else(|| added_by.removed())?.check_active(self.db.clock())?;
-                Ok((Caller { principal, level: Level::Agent }, HostUser::Nobody))
+                Ok((Caller { principal, level: Level::Agent, token_id: None }, HostUser::Nobody))
             }
         }
     }

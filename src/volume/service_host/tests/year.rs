@@ -130,10 +130,11 @@ impl<'a> Year<'a> {
         self.folders.insert(path, Folder { snapshot, ..Folder::default() });
     }
 
-    fn ask_as(&self, user: &str, token: Option<&str>, request: Request) -> Response {
-        let caller = Caller { principal: Some(format!("user:{user}")), level: self.users[user] };
+    fn ask_as(&self, user: &str, token_id: Option<&str>, request: Request) -> Response {
+        let token_id = token_id.map(str::to_owned);
+        let caller = Caller { principal: Some(format!("user:{user}")), level: self.users[user], token_id };
         let services = self.fixture.volume.service_manager();
-        services.handle_with_token(&caller, token, &request, &MountMap::identity()).unwrap()
+        services.handle(&caller, &request, &MountMap::identity()).unwrap()
     }
 
     fn play_event(&mut self, clock: &ManualClock) {
@@ -202,15 +203,15 @@ impl<'a> Year<'a> {
     fn make_token(&mut self, user: &'static str) {
         let is_usable = |token: &Token| !token.is_revoked && token.expires > self.now;
         let parent = self.tokens.iter().find(|(_, token)| token.user == user && !token.is_of_agent && is_usable(token));
-        let parent = parent.map(|(id, token)| (id.clone(), token.secret.clone()));
+        let parent = parent.map(|(id, _)| id.clone());
         let ttl_sec = self.random.u64(10..90) * DAY_SEC as u64 + 1;
         let request = |principal| Request::CreateToken { principal, ttl_sec, label: String::new() };
         let created = match &parent {
-            Some((_, secret)) => self.ask_as(user, Some(secret), request(format!("agent:of-{user}"))),
+            Some(id) => self.ask_as(user, Some(id), request(format!("agent:of-{user}"))),
             None => self.fixture.ask(request(format!("user:{user}"))),
         };
         let Response::NewToken { secret, token } = created else { panic!("{created:?}") };
-        let (is_of_agent, parent) = (parent.is_some(), parent.map(|(id, _)| id));
+        let is_of_agent = parent.is_some();
         let (created, expires) = (token.created, token.expires);
         self.tokens.insert(token.id, Token { secret, user, is_of_agent, parent, created, expires, is_revoked: false });
     }
