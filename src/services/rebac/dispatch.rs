@@ -5,8 +5,8 @@ use std::path::Path;
 use nexus_kernel::util::cold::ColdSort;
 use nexus_rebac::{Tuple, User};
 
-use crate::rebac::tuples::{self, file_object};
-use crate::rebac::{Rebac, parse_condition, parse_grantee};
+use super::tuples::{self, file_object};
+use super::{Rebac, parse_condition, parse_grantee};
 use crate::api::{Action, GrantInfo, Request, Response, TupleText};
 use crate::error::Result;
 use crate::host::MountMap;

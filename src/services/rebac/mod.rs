@@ -1,6 +1,7 @@
 //! [`Rebac`]: the authorization model and its tuples. The engine is the crate `nexus-rebac`.
 
 mod cached;
+mod dispatch;
 mod queries;
 mod relations;
 mod replaced;

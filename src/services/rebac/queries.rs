@@ -142,6 +142,3 @@ impl Rebac {
         Ok(answer)
     }
 }
-
-#[path = "dispatch.rs"]
-mod dispatch;
