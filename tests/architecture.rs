@@ -37,7 +37,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     ("nexus-remote", &["nexus-kernel", "nexus-errors", "nexus-net", "nexus-proto"]),
-    ("nexus-mcp", &["nexus", "nexus-errors", "nexus-net"]),
+    ("nexus-mcp", &["nexus", "nexus-errors", "nexus-kernel", "nexus-net"]),
     // The FUSE protocol and its transports know nothing of Nexus.
     ("nexus-fuse-transport", &[]),
     ("nexus-mountinfo", &[]),

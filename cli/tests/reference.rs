@@ -430,9 +430,8 @@ The daemon keeps one list of *conditions*, and derives every report from it. A c
 | `zone ls`, `zone status` | `DEGRADED`, `NO QUORUM`, `OFFLINE`, `DISK FULL` or `REMOVED` | an `Error:` or `Warning:` line in `zone status`; `conditions` with `--json` |
 
 {}
-Each report probes the members of all zones, in parallel and without waking quiescent zones. Members that run the first 0.1.0
-release only show whether they respond. Stores are not polled, because requests cost money: an outage shows once a request
-fails.
+Each report probes the members of all zones, in parallel and without waking quiescent zones.
+Stores are not polled, because requests cost money: an outage shows once a request fails.
 ",
         table(["Name", "Type", "Subject labels", "Meaning"], metrics),
         table(["Kind", "Meaning"], conditions)

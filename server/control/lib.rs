@@ -56,7 +56,7 @@ pub use runs::{
 };
 pub use runs::{Decision, Granted, HeldBy, HeldOutcome, HoldReport, HoldStep, PortGrant, PortOutcome, WorkspaceOrigin};
 pub use server::{ControlSocket, Incoming, Peer, Responder, answer_line, denial};
-pub use server::{encode_reply, known_request, outdated_command};
+pub use server::{encode_reply, known_request};
 pub use socket::Listener;
 pub use status::{
     AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, ServerStatus, SpaceStatus, Status,

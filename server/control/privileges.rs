@@ -108,10 +108,7 @@ impl Request {
                     | SnapshotRequest::UnmountBranches { .. }
             ),
             Services { ask: api::Request::Search { ask } } => ask.is_local_only(),
-            Services { ask } => matches!(
-                ask,
-                api::Request::StartRun { .. } | api::Request::RunWarnings { .. } | api::Request::EndRun { .. }
-            ),
+            Services { .. } => false,
         }
     }
 

@@ -260,7 +260,7 @@ fn unreadable(version: u32, error: &serde_json::Error) -> CodedError {
 }
 
 /// The refusal of a command that is older than 0.5.0.
-pub fn outdated_command() -> CodedError {
+fn outdated_command() -> CodedError {
     let release = env!("CARGO_PKG_VERSION");
     error!(Unsupported, "this command is older than 0.5.0, so the daemon of {release} cannot work with it")
         .hint(format!("upgrade nexus-fuse and nexusfs to {release} where you run the command"))

@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use nexus::Fs;
-use nexus::kernel::RequestContext;
-use nexus::kernel::command::XattrMode;
-use nexus::kernel::fs::XattrFlags;
+use nexus_kernel::RequestContext;
+use nexus_kernel::command::XattrMode;
+use nexus_kernel::fs::XattrFlags;
 use serde_json::{Value, json};
 
 use crate::scope::Scope;

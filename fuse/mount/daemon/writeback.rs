@@ -162,7 +162,6 @@ fn service_relation(request: &api::Request) -> Relation {
     use Relation::*;
     use api::Request::*;
     match request {
-        StartRun { .. } => Conflicts(Operation::Run),
         Undo { dry_run: false, .. } | UndoPaths { dry_run: false, .. } => Conflicts(Operation::Undo),
         // Even a listing would load the service.
         Hooks { .. } | Jobs { .. } | Triggers { .. } => Conflicts(Operation::Job),

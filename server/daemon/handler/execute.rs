@@ -20,15 +20,6 @@ use crate::snapshots::Requester;
 use crate::stores::{self, limits_change};
 use crate::{quotas, runs, snapshots, zones};
 
-/// The error of a share. `Services::carrying_over` reports its own failures, those of the record store, as text.
-struct ShareError(CodedError);
-
-impl From<String> for ShareError {
-    fn from(text: String) -> ShareError {
-        ShareError(CodedError::new(ErrorCode::Unavailable, text))
-    }
-}
-
 fn is_revocation(request: &api::Request) -> bool {
     use api::Request::*;
     matches!(request, Revoke { .. } | RevokeToken { .. } | SetSuspended { .. } | RemoveAgent { .. } | RemoveUser { .. })
@@ -48,7 +39,7 @@ impl VolumeServer {
             self.served.mounts.exports().server().inspect(|server| server.recall_after_revocation());
         }
         // Of the changes, these can take rights away. Views must not go on showing directories that they have cached.
-        let is_routine = matches!(request, api::Request::EndRun { .. } | api::Request::Heartbeat { .. });
+        let is_routine = matches!(request, api::Request::Heartbeat { .. });
         if answer == api::Response::Done && !is_routine || matches!(request, api::Request::Unload { .. }) {
             self.daemon.await_leases();
         }
@@ -212,8 +203,8 @@ impl VolumeServer {
                     combinations::check(Operation::Share, Situation::BucketBelow)
                         .context("a bucket is attached in that directory")?;
                 }
-                let share = || self.served.zones.handle(ask, |inode| naming.node(inode)).map_err(ShareError);
-                self.volume().service_manager().carrying_over(naming.node(inode), share).map_err(|error| error.0)
+                let share = || self.served.zones.handle(ask, |inode| naming.node(inode));
+                self.volume().service_manager().carrying_over(naming.node(inode), share)
             }
             // The grants must follow the directory into its zone even if setting the store then fails.
             Request::Zone { ask: ZoneRequest::ShareWithStore { share, setup } } => {
@@ -250,8 +241,6 @@ impl VolumeServer {
                     .map(|quotas| Reply::Quotas { quotas })
             }
             Request::Zone { ask } => self.served.zones.handle(ask, |inode| naming.node(inode)),
-            // Its sender numbers no runs, and would apply neither the agent's network rules nor its limits.
-            Request::Services { ask: api::Request::StartRun { .. } } => Err(nexus_control::outdated_command()),
             Request::Services { ask } => services_reply(self.ask_services(sender, &ask)?, parts),
             Request::Connect { .. } | Request::Ui { .. } => {
                 Err(error!(Protocol, "the request must come through a control socket"))

@@ -97,7 +97,7 @@ impl Backend for VolumeServer {
     }
 
     fn answer(&self, caller: &Caller, request: Request, parts: &mut Parts<'_>) -> CodedResult<Reply> {
-        self.serve_client(caller, None, request, parts)
+        self.serve_client(caller, request, parts)
     }
 
     fn is_loaded(&self, service: &str) -> bool {

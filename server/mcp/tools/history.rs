@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use nexus::kernel::util::date;
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
+use nexus_kernel::util::date;
 use serde_json::json;
 
 use super::call::{Answer, Call, MAX_RESULT_BYTES};

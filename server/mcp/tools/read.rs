@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use nexus::kernel::util::date;
 use nexus::{File, Fs};
 use nexus_errors::{CodedResult, error};
+use nexus_kernel::util::date;
 use serde_json::json;
 
 use super::call::{Answer, Call, MAX_RESULT_BYTES, require_regular};

@@ -4,12 +4,12 @@ use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use nexus::kernel::RequestContext;
-use nexus::kernel::command::XattrMode;
-use nexus::kernel::fs::XattrFlags;
-use nexus::kernel::vfs::SetAttr;
 use nexus::{Fs, Metadata, OpenOptions};
 use nexus_errors::{CodedResult, error};
+use nexus_kernel::RequestContext;
+use nexus_kernel::command::XattrMode;
+use nexus_kernel::fs::XattrFlags;
+use nexus_kernel::vfs::SetAttr;
 
 use super::call::{Answer, Call, require_regular};
 use crate::failure::failure;
@@ -100,9 +100,9 @@ fn create(fs: &Fs, path: &Path, model: Option<&Metadata>, content: &[u8]) -> io:
 }
 
 /// Copies the owner, mode and extended attributes, which include the ACL. As after any write, no privileges remain.
-fn copy_attributes(fs: &Fs, from: &Metadata, to: &Metadata) -> nexus::kernel::Result<()> {
+fn copy_attributes(fs: &Fs, from: &Metadata, to: &Metadata) -> nexus_kernel::Result<()> {
     let (fs, ctx) = (fs.file_system(), &RequestContext::new(to.uid(), to.gid()));
-    let names = |file: &Metadata| -> nexus::kernel::Result<Vec<Vec<u8>>> {
+    let names = |file: &Metadata| -> nexus_kernel::Result<Vec<Vec<u8>>> {
         let list = fs.listxattr(ctx, file.file_id())?;
         let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != b"security.capability");
         Ok(names.map(<[u8]>::to_vec).collect())

@@ -30,7 +30,6 @@ pub enum Response {
     Grants(Vec<GrantInfo>),
     Verdict(Verdict),
     Agents(Vec<AgentInfo>),
-    Run(RunInfo),
     Undone(UndoInfo),
     Events(EventPage),
     Verified(Verification),

@@ -99,14 +99,6 @@ pub enum Request {
     RemoveAgent { name: String },
     /// Records that an agent, by default the caller, is alive.
     Heartbeat { name: Option<String> },
-    /// Starts a new generation of an agent, which is registered if it is unknown. Takes snapshots of what it can write,
-    /// which expire after `keep_sec`, or creates a branch. Returns [`Response::Run`]. A registered agent keeps its own
-    /// limits, and `scope` may then be empty.
-    StartRun { agent: String, owner: Option<String>, scope: Scope, branch: Option<String>, keep_sec: u64 },
-    /// Returns what the user should know of a run that has started, as [`Response::Names`].
-    RunWarnings { agent: String, generation: u64 },
-    /// Ends a run and closes its view. That also happens, a little later, when the view's connection ends.
-    EndRun { agent: String, generation: u64 },
     /// Undoes an agent's runs, newest first, or only its last. Returns [`Response::Undone`].
     Undo { agent: String, last: bool, dry_run: bool },
     /// Undoes what an agent's runs did at and below some paths. The runs can still be undone afterwards. Returns
@@ -181,7 +173,6 @@ impl Request {
             Skills { ask } => ask.level(),
             ListServices | ListUsers | ListGroups | GetModel | Undo { .. } | UndoPaths { .. } => Level::Operator,
             // Whoever mounts a run's view chooses the user ids that its requests carry.
-            StartRun { .. } | RunWarnings { .. } | EndRun { .. } => Level::Admin,
             Load { .. } | Unload { .. } | Call { .. } | VerifyLog => Level::Admin,
             ConfigureLog { .. } | FoldReads { .. } | LimitTokens { .. } => Level::Admin,
             AddUser { .. } | ChangeUser { .. } | RemoveUser { .. } => Level::Admin,

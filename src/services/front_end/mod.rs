@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::fs::Attr;
 use nexus_kernel::vfs::Layer;
 use nexus_kernel::{FileId, Ino};
@@ -105,7 +106,7 @@ impl Services {
     }
 
     /// Runs `share`, which turns the directory `dir` into a zone, and carries grants and scopes over to that zone.
-    pub fn carrying_over<T, E: From<String>>(&self, dir: FileId, share: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    pub fn carrying_over<T>(&self, dir: FileId, share: impl FnOnce() -> CodedResult<T>) -> CodedResult<T> {
         if !self.parts.host.has_records() {
             return share();
         }
@@ -116,7 +117,7 @@ impl Services {
         };
         let (top, parent, name) = match before() {
             Err(error @ Error::Store(_)) => {
-                return Err(format!("cannot carry the directory's grants over: {error}").into());
+                return Err(error!(Unavailable, "cannot carry the directory's grants over: {error}"));
             }
             Err(_) => return share(),
             Ok(found) => found,
@@ -126,7 +127,12 @@ impl Services {
             let first_new = self.parts.tree.zone(dir.zone())?.usage()?.next_ino;
             if root.node.ino() == Ino::ROOT { self.rebac.carry_over(top, first_new, root.node.zone()) } else { Ok(()) }
         });
-        carried.map_err(|error| format!("the directory is a zone now, but its grants must be given again: {error}"))?;
+        if let Err(error) = carried {
+            return Err(error!(
+                Unavailable,
+                "the directory is a zone now, but its grants must be given again: {error}"
+            ));
+        }
         Ok(shared)
     }
 

@@ -17,22 +17,14 @@ impl Dispatch for Namespaces {
                 call.viewpoint()?.resolve(&path, mounts)?;
                 self.viewpoint(&principal)?.why(&self.rebac, *action, &path, mounts).map(Response::Verdict)
             }),
-            Request::StartRun { agent, owner, scope, branch, keep_sec } => Route::change(move || {
-                let (owner, branch) = (owner.as_deref(), branch.as_deref());
-                let start = RunStart { agent, owner, scope, branch, keep_sec: *keep_sec, tracked: None };
-                begin_run(call, &start).map(|started| Response::Run(started.info))
-            }),
-            Request::RunWarnings { agent, generation } => {
-                Route::query(|| call.parts.agents.run_warnings(agent, *generation, mounts).map(Response::Names))
-            }
-            Request::EndRun { agent, generation } => Route::query(|| self.end_run(agent, *generation).map(done)),
             _ => return None,
         };
         Some(route.needs(Namespaces::NAME))
     }
 }
 
-/// A run to start; see [`Request::StartRun`].
+/// A run to start: a new generation of an agent, which is registered if it is unknown. It gets snapshots of what it can
+/// write, or a branch. A registered agent keeps its own limits, and `scope` may then be empty.
 pub struct RunStart<'a> {
     /// The agent's name.
     pub agent: &'a str,

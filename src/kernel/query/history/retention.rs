@@ -68,8 +68,7 @@ pub fn visit_saved_values_of(
     loop {
         let (mut values, mut is_last) = (Vec::new(), true);
         zone.read_committed(&mut |state| {
-            let copy =
-                |key: &[u8], record: &[u8]| Ok((Key::from(key), record.get(1..).map(Bytes::copy_from_slice)));
+            let copy = |key: &[u8], record: &[u8]| Ok((Key::from(key), record.get(1..).map(Bytes::copy_from_slice)));
             let page = collect(state, (start.clone(), end.clone()), PAGE_RECORDS, copy)?;
             is_last = page.len() < PAGE_RECORDS;
             for (saved, value) in page {

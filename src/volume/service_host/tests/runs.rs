@@ -4,7 +4,7 @@ use nexus_kernel::command::{NewKind, RenameMode};
 use nexus_kernel::vfs::SetAttr;
 use nexus_kernel::{Error, FileId};
 use nexus_services::api::{Action, Request, Response, Scope};
-use nexus_services::{Credential, MountMap};
+use nexus_services::{Caller, Credential, MountMap, RunStart};
 
 use super::{CTX, Fixture, list, mkdir, raw};
 
@@ -14,7 +14,8 @@ pub(super) fn writing(path: &str) -> Scope {
 
 impl Fixture {
     fn start_run(&self, agent: &str, scope: Scope) {
-        self.ask(Request::StartRun { agent: agent.into(), owner: None, scope, branch: None, keep_sec: 3600 });
+        let start = RunStart { agent, owner: None, scope: &scope, branch: None, keep_sec: 3600, tracked: None };
+        self.volume.service_manager().begin_run(&Caller::OWNER, &start, &MountMap::identity()).unwrap();
     }
 
     fn undo(&self, agent: &str) {

@@ -45,8 +45,7 @@ impl<'a> Draft<'a> {
 
     /// Returns the records of one kind that the zone or branch has itself.
     pub(super) fn records(&self, branch: Option<BranchId>, kind: u8) -> Result<Records> {
-        let prefix =
-            branch.map_or_else(|| Key::from([kind]), |id| history_keys::overlay(id, Table::Sys, &[kind]));
+        let prefix = branch.map_or_else(|| Key::from([kind]), |id| history_keys::overlay(id, Table::Sys, &[kind]));
         let mut found = Records::new();
         scan_prefix(self, &prefix, |key, value| {
             let (key, value) =
