@@ -54,9 +54,8 @@ const RETIRED_WORDS: [(&str, &str); 17] = [
     ("voucher", "membership proof"),
     ("whereabouts", "address update"),
 ];
-/// Released identifiers that contain a retired word and cannot be aliased: trait methods, variants, fields, and names
-/// in the protocol.
-const RELEASED_NAMES: [&str; 6] = ["hindrance", "patience", "pledge", "pledged", "read_patience", "vouchers"];
+/// Fields in the protocol between members that are retired words.
+const PROTOCOL_NAMES: [&str; 2] = ["pledge", "pledged"];
 
 #[test]
 fn every_file_has_a_header() {
@@ -192,7 +191,7 @@ fn retired_words_are_found_in_identifiers_and_comments_only() {
     {
         assert_eq!(count(line), 1, "{line}");
     }
-    for line in ["#[serde(rename = \"desk\")]", "// The key `desk`.", "let desktop = screw;", "peer.pledge()"] {
+    for line in ["#[serde(rename = \"desk\")]", "// The key `desk`.", "let desktop = screw;", "reply.pledged"] {
         assert_eq!(count(line), 0, "{line}");
     }
 }
@@ -234,7 +233,7 @@ fn retired_words(line: &str, in_string: &mut bool) -> Vec<(&'static str, &'stati
         *in_string ^= character == '"';
         code.push(if *in_string { ' ' } else { character });
     }
-    let in_code = identifiers(&code).filter(|name| !RELEASED_NAMES.contains(name));
+    let in_code = identifiers(&code).filter(|name| !PROTOCOL_NAMES.contains(name));
     let in_comment = comment.split('`').step_by(2).flat_map(identifiers);
     let is_form_of = |word: &str, stem| word.strip_prefix(stem).is_some_and(|end| ["", "s", "d", "ed"].contains(&end));
     let words = in_code.chain(in_comment).flat_map(words);

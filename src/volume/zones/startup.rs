@@ -70,7 +70,7 @@ impl NodeDeps {
             clock: self.clock.clone(),
             replica: ReplicaConfig { memtable_bytes: tuning::memtable_bytes(memory / 4), cache_bytes: memory / 4 },
             zone: RaftZoneConfig {
-                patience: self.quorum_timeout.clone(),
+                quorum_timeout: self.quorum_timeout.clone(),
                 may_be_alone: self.may_delegate.clone(),
                 commits_on_close: self.commits_on_close.clone(),
                 ..RaftZoneConfig::default()

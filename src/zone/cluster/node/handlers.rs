@@ -310,11 +310,11 @@ impl Peer for ZoneNode {
         })
     }
 
-    fn pledge(&self, caller: Caller) -> RpcFuture<'_, (u64, bool)> {
+    fn read_lease(&self, caller: Caller) -> RpcFuture<'_, (u64, bool)> {
         Box::pin(async move {
             let joined = self.find_zone(caller.zone)?;
-            let pledge = joined.zone().group().pledge(caller.member).await;
-            pledge.map_err(|refusal| Self::not_leader(&joined, &refusal))
+            let lease = joined.zone().group().read_lease(caller.member).await;
+            lease.map_err(|refusal| Self::not_leader(&joined, &refusal))
         })
     }
 

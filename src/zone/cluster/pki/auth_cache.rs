@@ -87,7 +87,7 @@ mod tests {
             member: MemberId(2),
             certificate: Fingerprint([3; 32]),
             key: Fingerprint([4; 32]),
-            vouchers: Default::default(),
+            proofs: Default::default(),
         };
         let auth_cache = PeerAuthCache::default();
         assert!(!auth_cache.admits(&replica, &caller, || Ok(false)));

@@ -75,7 +75,7 @@ pub struct PeerCertificate {
     /// SHA-256 of its public key.
     pub key: Fingerprint,
     /// The membership proofs added by its signer.
-    pub vouchers: MembershipProofs,
+    pub proofs: MembershipProofs,
     /// The first second of validity, since the Unix epoch.
     pub not_before_s: i64,
     /// The last second of validity, since the Unix epoch.
@@ -263,7 +263,7 @@ impl PeerCertificate {
                 member,
                 fingerprint: Fingerprint::of(der),
                 key: Fingerprint::of(parsed.public_key().subject_public_key.data.as_ref()),
-                vouchers: MembershipProofs::parse(unit.unwrap_or_default()),
+                proofs: MembershipProofs::parse(unit.unwrap_or_default()),
                 not_before_s: parsed.validity().not_before.timestamp(),
                 not_after_s: parsed.validity().not_after.timestamp(),
             }),
@@ -439,7 +439,7 @@ mod tests {
         let der = again.sign(&key.csr().unwrap(), MemberId(7), |_| Default::default(), &*clock).unwrap();
         let identity = key.identity(&der, ca.certificate(), &*clock).unwrap();
         let expected = PeerCertificate {
-            vouchers: MembershipProofs::default(),
+            proofs: MembershipProofs::default(),
             zone,
             member: MemberId(7),
             fingerprint: Fingerprint::of(&der),

@@ -51,7 +51,7 @@ impl Secrets {
     /// Returns whether the caller's certificate was signed by a node that was still a member after the last known
     /// removal.
     pub fn admit(&self, caller: &Caller) -> bool {
-        self.0.first().is_none_or(|secret| caller.vouchers.has(proof(secret, caller.member, &caller.key)))
+        self.0.first().is_none_or(|secret| caller.proofs.has(proof(secret, caller.member, &caller.key)))
     }
 }
 

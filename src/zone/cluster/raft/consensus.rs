@@ -77,7 +77,7 @@ pub trait Consensus: Send + Sync {
 
     /// Performs [`Consensus::read_index`] and also grants `member` a read lease. The flag says whether the
     /// lease was granted. While it lasts, the leader commits no entry that `member` lacks.
-    fn pledge(&self, member: MemberId) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>>;
+    fn read_lease(&self, member: MemberId) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>>;
 
     /// Whether a quorum has acknowledged a request that this member sent as its leader at or after `time`.
     fn has_led_since(&self, time: tokio::time::Instant) -> bool {

@@ -118,7 +118,7 @@ pub trait Link: Send + Sync {
 
     /// Sends a ReadIndex request that also asks for a read lease. The flag says whether the lease was
     /// granted. While it lasts, the leader commits no entry that the caller lacks.
-    fn pledge(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>>;
+    fn read_lease(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>>;
 }
 
 /// Creates a [`Link`] to any member of a zone.

@@ -52,9 +52,9 @@ pub(super) const INO_BLOCK: u64 = 4096;
 #[derive(Clone, Debug)]
 pub struct RaftZoneConfig {
     /// The quorum timeout: how long a change waits for a quorum before it fails.
-    pub patience: Arc<QuorumTimeout>,
+    pub quorum_timeout: Arc<QuorumTimeout>,
     /// The timeout of a strict read barrier. Other reads use the local replica after it, if no quorum can be reached.
-    pub read_patience: Duration,
+    pub read_timeout: Duration,
     /// How long after the last change an idle zone is checkpointed.
     pub checkpoint_idle: Duration,
     /// Whether this node may take write delegations whatever the zone's mode. All zones of a node may share the flag,
@@ -67,8 +67,8 @@ pub struct RaftZoneConfig {
 impl Default for RaftZoneConfig {
     fn default() -> Self {
         RaftZoneConfig {
-            patience: Arc::default(),
-            read_patience: Duration::from_secs(3),
+            quorum_timeout: Arc::default(),
+            read_timeout: Duration::from_secs(3),
             checkpoint_idle: Duration::from_secs(10),
             may_be_alone: Arc::default(),
             commits_on_close: Arc::default(),
@@ -135,8 +135,13 @@ impl RaftZone {
         let local_owner = LocalOwner::load(folder.as_deref())?;
         let proposer = Proposer::start(replica.clone(), group.clone(), links, runtime);
         let shared = Arc::new(Shared { replica, group, closed: AtomicBool::new(false) });
-        let proposals =
-            Arc::new(ProposalQueue::new(shared.replica.clone(), proposer, content, copies, config.patience.clone()));
+        let proposals = Arc::new(ProposalQueue::new(
+            shared.replica.clone(),
+            proposer,
+            content,
+            copies,
+            config.quorum_timeout.clone(),
+        ));
         let unfinished = Unfinished::new(folder.as_ref().map(|folder| folder.join("saves")));
         shared.replica.marks.wake.get_or_init(|| unfinished.wake.clone());
         let inos = Arc::new(Mutex::new(0..0));
@@ -154,7 +159,7 @@ impl RaftZone {
         let checkpointer = Checkpointer::start(&shared.replica, config.checkpoint_idle, proposals.proposer().runtime());
         let outage = Outage::default();
         let gate = Arc::new(OutageGate {
-            timeout: config.patience.clone(),
+            timeout: config.quorum_timeout.clone(),
             replica: shared.replica.clone(),
             group: shared.group.clone(),
             proposals: proposals.clone(),
@@ -206,7 +211,7 @@ impl RaftZone {
 
     /// Releases the write delegation of an earlier process, once that process's changes are committed.
     pub(crate) fn release_inherited_delegation(&self) -> Result<()> {
-        self.delegate.await_restored(Instant::now() + self.config.read_patience)?;
+        self.delegate.await_restored(Instant::now() + self.config.read_timeout)?;
         self.delegate.release_inherited()
     }
 
@@ -318,13 +323,13 @@ impl RaftZone {
             delegate: &self.delegate,
             outage: &self.outage,
             lag: &self.lag,
-            timeout: self.config.read_patience,
+            timeout: self.config.read_timeout,
         }
     }
 
     /// Whether changes fail without waiting while the quorum is out of reach.
     pub fn fails_in_outage(&self) -> bool {
-        self.config.patience.fails_in_outage()
+        self.config.quorum_timeout.fails_in_outage()
     }
 
     /// Runs the close-to-open barrier.
@@ -506,7 +511,7 @@ impl Zone for RaftZone {
         if self.route.is_offline() {
             return Err(offline_error());
         }
-        let confirmed = self.proposals.proposer().read_index(Instant::now() + self.config.read_patience);
+        let confirmed = self.proposals.proposer().read_index(Instant::now() + self.config.read_timeout);
         confirmed.map(drop).map_err(|_| no_quorum())
     }
 

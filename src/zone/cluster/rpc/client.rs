@@ -373,7 +373,7 @@ impl PeerClient {
     }
 
     /// Requests a read index and a read lease. Returns the index, and whether the leader granted the lease.
-    pub async fn pledge(&self, timeout: Duration) -> Result<(u64, bool), CallError> {
+    pub async fn read_lease(&self, timeout: Duration) -> Result<(u64, bool), CallError> {
         self.index(true, timeout).await
     }
 

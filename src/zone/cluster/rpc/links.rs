@@ -345,11 +345,11 @@ impl Link for ClientLink {
         .boxed()
     }
 
-    fn pledge(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
+    fn read_lease(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
         let client = self.0.clone();
         async move {
             let client = client.map_err(|error| Refusal::Unclear(error.to_string()))?;
-            client.pledge(REQUEST_TIMEOUT).await.map_err(refusal)
+            client.read_lease(REQUEST_TIMEOUT).await.map_err(refusal)
         }
         .boxed()
     }

@@ -60,7 +60,7 @@ pub struct Caller {
     /// SHA-256 of the public key in it.
     pub key: Fingerprint,
     /// The membership proofs in its certificate.
-    pub vouchers: MembershipProofs,
+    pub proofs: MembershipProofs,
 }
 
 /// The reply to one [`Append`].
@@ -379,7 +379,7 @@ pub trait Peer: Send + Sync + 'static {
 
     /// Returns a read index, and whether the caller is granted a read lease. During the lease the leader commits
     /// nothing without the caller.
-    fn pledge(&self, caller: Caller) -> RpcFuture<'_, (u64, bool)>;
+    fn read_lease(&self, caller: Caller) -> RpcFuture<'_, (u64, bool)>;
 
     /// Renews the caller's lock session. Fails with `Denied` if the session has ended.
     fn renew_locks(&self, caller: Caller, session: u64) -> RpcFuture<'_, ()>;

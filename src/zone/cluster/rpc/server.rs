@@ -431,8 +431,8 @@ async fn handshake(
             if certificate.zone != zone {
                 return Err((Reason::BadCertificate, format!("it is for zone {}", certificate.zone)));
             }
-            let PeerCertificate { member, fingerprint, key, vouchers, .. } = certificate;
-            let caller = Caller { zone, member, certificate: fingerprint, key, vouchers };
+            let PeerCertificate { member, fingerprint, key, proofs, .. } = certificate;
+            let caller = Caller { zone, member, certificate: fingerprint, key, proofs };
             Some((caller, certificate.not_after_s))
         }
     };

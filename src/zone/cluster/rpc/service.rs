@@ -464,7 +464,7 @@ impl ZoneApiService for Service {
         let caller = self.0.member(request.header.as_ref())?;
         let peer = &self.0.shared.parts.peer;
         let answer = match request.pledge {
-            true => self.0.with_timeout(peer.pledge(caller)).await?,
+            true => self.0.with_timeout(peer.read_lease(caller)).await?,
             false => self.0.with_timeout(peer.read_index(caller)).await?.map(|index| (index, false)),
         };
         let (outcome, pledged) = match answer {

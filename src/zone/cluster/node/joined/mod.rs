@@ -160,7 +160,7 @@ impl JoinedZone {
             links: links.clone(),
             content: parts.content.clone(),
             grants: grants.clone(),
-            quorum_timeout: parts.zone.patience.clone(),
+            quorum_timeout: parts.zone.quorum_timeout.clone(),
             inline_policy: InlinePolicy::new(log.clone()),
         };
         let copies = Arc::new(Replicator::start(copies, node.handle.clone()));

@@ -195,8 +195,7 @@ fn a_removed_member_cannot_return_with_an_invitation_or_the_ca_key() {
     // A member without a leader accepts unknown peers.
     let alone = machines[1].started();
     alone.open();
-    let admission =
-        |vouchers| alone.admission(&Caller { zone, member, certificate: Fingerprint([3; 32]), key, vouchers });
+    let admission = |proofs| alone.admission(&Caller { zone, member, certificate: Fingerprint([3; 32]), key, proofs });
     wait_until("a peer with a valid proof is accepted", TIMEOUT, || Ok(admission(genuine) == Admission::Member))
         .unwrap();
     assert_eq!(admission(forged), Admission::Unknown);

@@ -123,7 +123,7 @@ impl Machine {
             clock,
             replica: ReplicaConfig { memtable_bytes: 1 << 20, cache_bytes: 1 << 20 },
             zone: RaftZoneConfig {
-                patience: Arc::new(QuorumTimeout::new(Duration::from_secs(20))),
+                quorum_timeout: Arc::new(QuorumTimeout::new(Duration::from_secs(20))),
                 ..RaftZoneConfig::default()
             },
             group: GroupConfig {

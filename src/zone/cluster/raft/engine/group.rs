@@ -261,7 +261,7 @@ impl Consensus for Group {
         async move { confirm(&raft).await }.boxed()
     }
 
-    fn pledge(&self, member: MemberId) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
+    fn read_lease(&self, member: MemberId) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
         self.note_activity();
         let (raft, replica, leases, me) = (self.raft.clone(), self.replica.clone(), self.leases.clone(), self.me);
         async move {

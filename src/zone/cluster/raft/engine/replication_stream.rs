@@ -330,7 +330,7 @@ mod tests {
         fn propose(&self, _: bytes::Bytes) -> BoxFuture<'static, std::result::Result<Position, Refusal>> {
             std::future::pending().boxed()
         }
-        fn pledge(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
+        fn read_lease(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
             std::future::pending().boxed()
         }
         fn read_index(&self) -> BoxFuture<'static, std::result::Result<u64, Refusal>> {

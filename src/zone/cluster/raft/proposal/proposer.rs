@@ -509,9 +509,9 @@ impl LeaderClient {
             let sent = steady_now();
             let response = async {
                 match leader {
-                    Some(leader) if leader == self.replica.me() => self.group.pledge(leader).await,
+                    Some(leader) if leader == self.replica.me() => self.group.read_lease(leader).await,
                     Some(leader) => match self.link(leader) {
-                        Some(link) => link.pledge().await,
+                        Some(link) => link.read_lease().await,
                         None => Err(Refusal::NotLeader(None)),
                     },
                     None => Err(Refusal::NotLeader(None)),

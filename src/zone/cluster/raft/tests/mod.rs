@@ -155,11 +155,11 @@ impl Link for NetLink {
         .boxed()
     }
 
-    fn pledge(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
+    fn read_lease(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
         let (peer, from) = (self.peer(), self.from);
         async move {
             match peer {
-                Ok((group, _)) => group.pledge(from).await,
+                Ok((group, _)) => group.read_lease(from).await,
                 Err(error) => Err(Refusal::Unclear(error.to_string())),
             }
         }
@@ -260,7 +260,7 @@ impl Cluster {
             folder: self.folder.lock().take(),
         };
         let config = RaftZoneConfig {
-            patience: Arc::new(QuorumTimeout::new(Duration::from_secs(10))),
+            quorum_timeout: Arc::new(QuorumTimeout::new(Duration::from_secs(10))),
             may_be_alone: self.alone.clone(),
             commits_on_close: self.commits_on_close.clone(),
             ..RaftZoneConfig::default()

@@ -69,7 +69,7 @@ fn unary_calls_round_trip() {
     let shown = fixture.identity.certificate();
     let (certificate, key) = (shown.fingerprint, shown.key);
     let callers: Vec<_> = fixture.fake.callers.lock().iter().copied().collect();
-    assert_eq!(callers, [Caller { zone: ZONE, member: CLIENT, certificate, key, vouchers: Default::default() }]);
+    assert_eq!(callers, [Caller { zone: ZONE, member: CLIENT, certificate, key, proofs: Default::default() }]);
 }
 
 #[test]

@@ -196,7 +196,7 @@ impl Peer for Arc<Fake> {
         })
     }
 
-    fn pledge(&self, caller: Caller) -> RpcFuture<'_, (u64, bool)> {
+    fn read_lease(&self, caller: Caller) -> RpcFuture<'_, (u64, bool)> {
         self.called(caller);
         Box::pin(async move {
             match self.leader_at.lock().is_some() {

@@ -139,8 +139,8 @@ async fn read(running: &Running, common: &Common) {
         ReadCheck::NeedsReadIndex => {
             let sent = steady_now();
             let response = match running.group.status().leader {
-                Some(leader) if leader == running.replica.me() => running.group.pledge(leader).await,
-                Some(leader) => running.links.to(leader).pledge().await,
+                Some(leader) if leader == running.replica.me() => running.group.read_lease(leader).await,
+                Some(leader) => running.links.to(leader).read_lease().await,
                 None => Err(Refusal::NotLeader(None)),
             };
             let Ok((index, granted)) = response else { return };

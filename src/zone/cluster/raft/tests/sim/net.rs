@@ -273,13 +273,13 @@ impl Link for SimLink {
         .boxed()
     }
 
-    fn pledge(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
+    fn read_lease(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
         let this = self.clone();
         async move {
             let (group, _) = this.deliver().await.map_err(outcome_unknown)?;
-            let pledge = group.pledge(this.from).await;
+            let lease = group.read_lease(this.from).await;
             this.back().await.map_err(outcome_unknown)?;
-            pledge
+            lease
         }
         .boxed()
     }
