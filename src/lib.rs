@@ -56,10 +56,6 @@ pub use error::{CodedError, Error, ErrorCode, Result};
 #[cfg(feature = "cloud")]
 pub use nexus_bucketfs as bucketfs;
 pub use nexus_content::{DiskFullPolicy, WhenFull};
-/// The traits and types below [`Fs`], such as [`FileSystem`](kernel::FileSystem).
-pub use nexus_kernel as kernel;
-/// The [`Service`](services::Service) trait, and the requests of the built-in services.
-pub use nexus_services as services;
 #[doc(hidden)]
 pub use volume::simulation::Simulation;
 pub use volume::{Volume, data_dir};
@@ -119,6 +115,46 @@ pub mod content {
     pub use crate::volume::scrub::{ScrubScope, VerifyPolicy};
 }
 
+/// The [`FileSystem`](kernel::FileSystem) trait below [`Fs`], and the types in its calls.
+pub mod kernel {
+    pub use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, Timestamp, forward};
+
+    /// What calls create and change.
+    pub mod command {
+        pub use nexus_kernel::command::{NewKind, RangeOp, RenameMode, XattrMode};
+    }
+
+    /// Error numbers.
+    pub mod error {
+        pub use nexus_kernel::error::Errno;
+    }
+
+    /// Attributes, locks and usage.
+    pub mod fs {
+        pub use nexus_kernel::fs::{Attr, FsStats, LockFound, LockRequest, Seek, XattrFlags};
+    }
+
+    /// The flags that protect a file.
+    pub mod model {
+        pub use nexus_kernel::model::Protection;
+    }
+
+    /// Helpers for programs that show names.
+    pub mod util {
+        /// Escaping of untrusted text.
+        pub mod text {
+            pub use nexus_kernel::util::text::printable;
+        }
+    }
+
+    /// Open files, and the layers that wrap a file system.
+    pub mod vfs {
+        pub use nexus_kernel::vfs::{
+            Bytes, CacheControl, DirSink, Handle, Layer, OpenFlags, Opened, Position, SetAttr, Stage,
+        };
+    }
+}
+
 /// Quotas of directories and branches. [`Volume::quotas`] is the entry point.
 pub mod quotas {
     pub use nexus_kernel::model::{Amount, MAX_QUOTAS};
@@ -140,6 +176,19 @@ pub mod remote {
 /// Repair of a volume that is not open (`fsck --repair`).
 pub mod repair {
     pub use crate::volume::repair::{LOG, RepairReport, dry_run, repair};
+}
+
+/// The [`Service`](services::Service) trait, and the requests of the built-in services.
+pub mod services {
+    #[cfg(feature = "services")]
+    pub use nexus_services::{Caller, Error, MountMap, Services};
+    pub use nexus_services::{Context, Metric, Service, ServiceRegistry, Trouble, TroubleKind};
+
+    /// What [`Services::handle`] takes.
+    #[cfg(feature = "services")]
+    pub mod api {
+        pub use nexus_services::api::{RawPath, Request, Scope};
+    }
 }
 
 /// Snapshots and branches. [`SnapshotManager`](snapshots::SnapshotManager) is the entry point.

@@ -140,7 +140,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     ("nexus-fuse", &["nexus-cli"]),
-    ("nexus-python", &["nexus", "nexus-control"]),
+    ("nexus-python", &["nexus", "nexus-control", "nexus-kernel"]),
     // These use the daemon only through its command line and its mounts. The suites also read the table of combinations.
     ("nexus-integration", &["nexus-errors", "nexus-harness"]),
     ("nexus-harness", &[]),

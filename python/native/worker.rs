@@ -14,8 +14,8 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 use std::{io, mem, process, thread};
 
-use nexus::kernel::util::interrupt::Requests;
-use nexus::kernel::util::progress::Operation;
+use nexus_kernel::util::interrupt::Requests;
+use nexus_kernel::util::progress::Operation;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
