@@ -30,6 +30,11 @@
 //! [`Fs`] is modelled on [`std::fs`]. Below it, a [`Volume`] manages stores, zones and services, and [`VolumeBuilder`]
 //! opens one with other settings. `nexus-fuse` mounts the same data directory.
 //!
+//! # Stability
+//!
+//! Later releases keep the methods of [`Fs`], [`File`] and [`VolumeBuilder`], the types that they name, and what the examples
+//! use. The other items serve the daemon, and may change in any release.
+//!
 //! # Features
 //!
 //! All are on by default. Without them the crate has no async runtime, and [`Fs::open`] aims at 16 MiB of memory. A

@@ -53,8 +53,7 @@ impl TypedNote {
         TypedNote { kind, text: text.into() }
     }
 
-    /// Gives each of `notes` the kind that it has in `known`, or else [`NoteKind::Other`]. A report whose notes have no
-    /// kinds can then be taken for that of an earlier release.
+    /// Gives each of `notes` the kind that it has in `known`, or else [`NoteKind::Other`].
     pub fn of_all(notes: &[String], known: &[TypedNote]) -> Vec<TypedNote> {
         let kind_of =
             |text: &str| known.iter().find(|note| note.text == text).map_or(NoteKind::Other, |note| note.kind);

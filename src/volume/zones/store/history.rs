@@ -30,8 +30,8 @@ pub const DETAILS: Numbered<Details> = Numbered::at("store/backup-details/");
 const FINDINGS: Single<Findings> = Single::at("store/findings");
 /// [`DEFAULT_KEEP`], or an encoded [`KeepPolicy`].
 ///
-/// The zone's setting has the time of the longest tier, so a member of an earlier release keeps all that any tier does. If
-/// such a member sets another time, this record no longer applies.
+/// The zone's setting has the time of the longest tier, and this record applies only while it does. Releases before 0.5.0
+/// set the time without it.
 const KEEP: Single<String> = Single::at("store/keep");
 const DEFAULT_KEEP: &str = "default";
 /// The entry of a backup's header with that record.
