@@ -38,7 +38,7 @@ pub fn add_to_job(args: &SecretArgs, job: &mut JobSpec, endpoint: fn() -> CodedR
             )));
         }
     }
-    let scope = &mut job.rights.scope;
+    let mut scope = job.rights.scope.clone();
     let dir = scope.write.iter().chain(&job.rights.dir).chain(&scope.read).next();
     let mut project = ProjectFiles {
         dir: dir.map_or(Path::new("/"), |dir| &dir.0).to_owned(),
@@ -95,6 +95,7 @@ pub fn add_to_job(args: &SecretArgs, job: &mut JobSpec, endpoint: fn() -> CodedR
         own.secrets = Some(Box::new(rules));
         scope.containment.push(own);
     }
+    job.rights.scope = scope;
     Ok(())
 }
 
