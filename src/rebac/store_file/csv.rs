@@ -84,11 +84,25 @@ fn rows(text: &str, separator: char) -> Result<Vec<(usize, StringRecord)>> {
 /// People align columns, but in CSV a quote opens a field only directly after the separator.
 fn without_space_before_quotes(text: &str, separator: char) -> String {
     let mut parts: Vec<&str> = text.split('"').collect();
-    for unquoted in parts.iter_mut().step_by(2) {
-        let trimmed = unquoted.trim_end_matches(|c: char| c.is_whitespace() && c != separator && c != '\n');
-        if trimmed.is_empty() || trimmed.ends_with([separator, '\n']) {
-            *unquoted = trimmed;
+    let mut is_quoted = false;
+    for part in &mut parts {
+        let trimmed = part.trim_end_matches(|c: char| c.is_whitespace() && c != separator && c != '\n');
+        // A quote in the middle of a field is a character like any other.
+        is_quoted = !is_quoted && (trimmed.is_empty() || trimmed.ends_with([separator, '\n']));
+        if is_quoted {
+            *part = trimmed;
         }
     }
     parts.join("\"")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quote_within_a_field_does_not_change_the_later_fields() {
+        let rows = rows("o\"brien, \"a, \"\"b\"\"\"\n", ',').unwrap();
+        assert_eq!(rows, [(1, StringRecord::from(vec!["o\"brien", "a, \"b\""]))]);
+    }
 }
