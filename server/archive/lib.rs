@@ -63,7 +63,7 @@ enum Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         match error {
-            Error::NoSpace | Error::QuotaExceeded | Error::Unavailable(_) | Error::NoMajority(_) => {
+            Error::NoSpace | Error::QuotaExceeded | Error::Unavailable(_) | Error::NoQuorum(_) => {
                 Failure::Fatal(error.into())
             }
             _ => Failure::Entry(error.into()),

@@ -16,11 +16,11 @@ impl ContentSync for SegmentStore {
         self.syncer.sync()
     }
 
-    fn sync_behind(&self) -> Result<()> {
+    fn background_sync(&self) -> Result<()> {
         self.syncer.sync_in_background()
     }
 
-    fn is_leaving(&self) -> bool {
+    fn is_uploading(&self) -> bool {
         self.segments.is_mostly_transient()
     }
 
@@ -28,15 +28,15 @@ impl ContentSync for SegmentStore {
         self.replay.verify(piece)
     }
 
-    fn doubt(&self, piece: &BlobSlice) -> Result<()> {
+    fn verify_recovered(&self, piece: &BlobSlice) -> Result<()> {
         self.replay.verify_inherited(piece)
     }
 
-    fn images(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
+    fn journal(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
         self.syncer.journal(limits, keep)
     }
 
-    fn restore(&self, image: JournaledData<'_>) -> Result<()> {
+    fn replay(&self, image: JournaledData<'_>) -> Result<()> {
         self.replay.restore(image)
     }
 }
@@ -50,7 +50,7 @@ impl ContentStore for SegmentStore {
         self.reader.read(blob, offset, buf)
     }
 
-    fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+    fn read_verified(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         self.reader.read_verified(blob, offset, buf)
     }
 
@@ -70,31 +70,31 @@ impl ContentStore for SegmentStore {
         self.segments.defects.events() + self.segments.damaged.changes()
     }
 
-    fn is_fetched(&self, blob: BlobId) -> bool {
-        self.reader.is_fetched(blob)
+    fn is_remote(&self, blob: BlobId) -> bool {
+        self.reader.is_remote(blob)
     }
 
-    fn is_at_hand(&self, blob: BlobId, range: Range<u64>) -> bool {
+    fn is_cached(&self, blob: BlobId, range: Range<u64>) -> bool {
         self.reader.is_cached(blob, range)
     }
 
-    fn receipt(&self, blob: BlobId) -> Option<BlobLocator> {
+    fn locator(&self, blob: BlobId) -> Option<BlobLocator> {
         self.reader.locator(blob)
     }
 
-    fn store_at(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+    fn peer_store(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
         self.stores.all().iter().find_map(|store| store.peer_store(address))
     }
 
-    fn want(&self, blob: BlobId, range: Range<u64>) -> bool {
+    fn prefetch(&self, blob: BlobId, range: Range<u64>) -> bool {
         self.reader.prefetch(blob, range)
     }
 
-    fn depth(&self, blob: BlobId) -> u64 {
-        self.stores.of(blob).map_or(0, |store| store.objects.depth())
+    fn prefetch_window(&self, blob: BlobId) -> u64 {
+        self.stores.of(blob).map_or(0, |store| store.objects.prefetch_window())
     }
 
-    fn scattered(&self, ino: Ino, range: Range<u64>) {
+    fn note_fragmented(&self, ino: Ino, range: Range<u64>) {
         self.fragmented.note(ino, range);
     }
 
@@ -106,7 +106,7 @@ impl ContentStore for SegmentStore {
         self.stores.fsync_uploads(placement)
     }
 
-    fn is_only_here(&self, blob: BlobId) -> bool {
+    fn is_pending_upload(&self, blob: BlobId) -> bool {
         self.segments.is_pending_upload(blob)
     }
 

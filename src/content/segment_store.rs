@@ -296,7 +296,7 @@ impl SegmentStore {
 
     /// A store's request counters, or `None` if it is not mounted or keeps none.
     pub fn traffic(&self, id: StoreId) -> Option<StoreStats> {
-        self.stores.get(id).ok()?.objects.traffic()
+        self.stores.get(id).ok()?.objects.stats()
     }
 
     /// What the requests to a store have shown.

@@ -66,11 +66,11 @@ impl MountedStore {
         MountedStore { id, objects, shape, streams, uploads, concurrency, target: AtomicU16::new(id.0), peer_stores }
     }
 
-    /// The store of another node at `address`; caches [`ObjectStore::neighbour`].
+    /// The store of another node at `address`; caches [`ObjectStore::peer_store`].
     pub fn peer_store(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
         let mut known = self.peer_stores.lock();
         if !known.contains_key(address) {
-            let found = self.objects.neighbour(address)?;
+            let found = self.objects.peer_store(address)?;
             if known.len() == MAX_PEER_STORES {
                 known.pop_first();
             }

@@ -135,7 +135,7 @@ pub fn is_own(writer: u32, blob: BlobId) -> bool {
 /// A read barrier is not enough, because such a command may be in the leader's log without having committed yet. It comes
 /// before any command of this process, and one that arrives after that is skipped.
 pub fn catch_up_with_earlier_process(zone: &dyn Zone) -> Result<()> {
-    zone.be_current(ReadSet::Anything)?;
+    zone.read_barrier(ReadSet::Anything)?;
     if zone.is_replicated() {
         zone.propose(&Command::SetSys { key: SETTLED_KEY.into(), value: None })?;
     }

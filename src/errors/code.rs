@@ -92,7 +92,7 @@ impl From<&nexus_kernel::Error> for ErrorCode {
             Corrupt(_) => ErrorCode::Damaged,
             Io(_) => ErrorCode::Io,
             Conflict => ErrorCode::Conflict,
-            Unavailable(_) | NoMajority(_) | LockLost => ErrorCode::Unavailable,
+            Unavailable(_) | NoQuorum(_) | LockLost => ErrorCode::Unavailable,
             Interrupted => ErrorCode::Interrupted,
         }
     }

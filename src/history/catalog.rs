@@ -50,7 +50,7 @@ impl Timeline {
     /// Waits for other members' changes, unless the zone has no quorum.
     pub fn catch_up(&self) {
         // Any inode would do: no command on snapshots is disjoint from it, and this recalls few delegations.
-        let _ = self.zone.catch_up(ReadSet::Inode(Ino(0)));
+        let _ = self.zone.try_read_barrier(ReadSet::Inode(Ino(0)));
     }
 
     /// Opens one of its snapshots, without giving it an index.

@@ -484,7 +484,7 @@ impl Catalog {
         let name = new.name.clone();
         let flush = |behind: &dyn WriteBehind| zone.confirm_quorum().and_then(|()| behind.flush_all());
         self.write_back(timeline).map_err(|error| self.snapshot_error(&name, error))?;
-        let taken = zone.behind().map_or(Ok(()), flush).and_then(|()| {
+        let taken = zone.write_behind().map_or(Ok(()), flush).and_then(|()| {
             self.propose(timeline, HistoryOp::CreateSnapshot(new))?;
             read(zone, |state| nexus_kernel::query::history::snapshot_named(state, name.as_bytes()))?
                 .ok_or(KernelError::Stale)

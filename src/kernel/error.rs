@@ -76,8 +76,7 @@ pub enum Error {
     Unavailable(String),
     /// No quorum: a majority of the zone's members did not accept the change in time. It may still be applied. The
     /// message says why.
-    #[doc(alias = "NoQuorum")]
-    NoMajority(String),
+    NoQuorum(String),
     /// A command or record has a version that this build does not know.
     UnknownVersion(String),
     /// The caller received a fatal signal and is no longer waiting.
@@ -158,7 +157,7 @@ impl Error {
             Error::Corrupt(_)
             | Error::Io(_)
             | Error::Unavailable(_)
-            | Error::NoMajority(_)
+            | Error::NoQuorum(_)
             | Error::UnknownVersion(_) => Errno::EIO,
             Error::Conflict => Errno::EAGAIN,
             Error::Interrupted => Errno::EINTR,
@@ -172,7 +171,7 @@ impl Error {
 
     /// Returns whether a change that failed with this error may have been applied anyway.
     pub fn is_indeterminate(&self) -> bool {
-        matches!(self, Error::Io(_) | Error::Unavailable(_) | Error::NoMajority(_))
+        matches!(self, Error::Io(_) | Error::Unavailable(_) | Error::NoQuorum(_))
     }
 
     /// Converts an I/O error, with `what` describing the operation. "Disk full" and "quota exceeded" keep their own
@@ -218,7 +217,7 @@ impl fmt::Display for Error {
             Error::Corrupt(text)
             | Error::Io(text)
             | Error::Unavailable(text)
-            | Error::NoMajority(text)
+            | Error::NoQuorum(text)
             | Error::UnknownVersion(text) => text,
             Error::Conflict => "conflict with a concurrent change or lock; try again",
             Error::Interrupted => "interrupted",

@@ -55,7 +55,7 @@ macro_rules! error_codes {
                 $(Error::$name => (Code::$name, ""),)*
                 // The details can name files and stores that the client may not see.
                 Error::Io(_) | Error::Corrupt(_) | Error::UnknownVersion(_) => (Code::Io, "see the server's log"),
-                Error::NoMajority(_) => (Code::Io, "the zone has no quorum"),
+                Error::NoQuorum(_) => (Code::Io, "the zone has no quorum"),
                 Error::Unavailable(message) => (Code::Io, message.as_str()),
             };
             pb::Error { code: code.into(), message: message.to_owned() }

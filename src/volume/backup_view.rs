@@ -293,25 +293,25 @@ impl ContentStore for BackupView {
         }
     }
 
-    fn is_fetched(&self, blob: BlobId) -> bool {
-        !self.is_copied(blob) && self.content.is_fetched(blob)
+    fn is_remote(&self, blob: BlobId) -> bool {
+        !self.is_copied(blob) && self.content.is_remote(blob)
     }
 
-    fn is_at_hand(&self, blob: BlobId, range: Range<u64>) -> bool {
-        !self.is_copied(blob) && self.content.is_at_hand(blob, range)
+    fn is_cached(&self, blob: BlobId, range: Range<u64>) -> bool {
+        !self.is_copied(blob) && self.content.is_cached(blob, range)
     }
 
-    fn want(&self, blob: BlobId, range: Range<u64>) -> bool {
-        self.is_copied(blob) || self.content.want(blob, range)
+    fn prefetch(&self, blob: BlobId, range: Range<u64>) -> bool {
+        self.is_copied(blob) || self.content.prefetch(blob, range)
     }
 
-    fn depth(&self, blob: BlobId) -> u64 {
-        self.content.depth(blob)
+    fn prefetch_window(&self, blob: BlobId) -> u64 {
+        self.content.prefetch_window(blob)
     }
 
     fn closed(&self, _: Ino) {}
 
-    fn scattered(&self, _: Ino, _: Range<u64>) {}
+    fn note_fragmented(&self, _: Ino, _: Range<u64>) {}
 
     fn check_space(&self, _: u64) -> Result<()> {
         Err(Error::ReadOnly)

@@ -305,8 +305,8 @@ impl Zone for BranchZone {
         self.host.sync()
     }
 
-    fn settle(&self) -> Result<()> {
-        self.host.settle()
+    fn gc_barrier(&self) -> Result<()> {
+        self.host.gc_barrier()
     }
 
     fn subtree_locks(&self) -> Option<&SubtreeLocks> {

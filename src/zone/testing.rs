@@ -81,7 +81,7 @@ impl ContentSync for FileContent {
         }
     }
 
-    fn images(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
+    fn journal(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
         let mut unsynced = self.unsynced.lock();
         if unsynced.iter().map(|(start, end)| end - start).sum::<u64>() > limits.total {
             return Ok(false);
@@ -98,7 +98,7 @@ impl ContentSync for FileContent {
         Ok(true)
     }
 
-    fn restore(&self, image: JournaledData<'_>) -> Result<()> {
+    fn replay(&self, image: JournaledData<'_>) -> Result<()> {
         assert_eq!(image.blob, FileContent::BLOB);
         self.file.write_at(image.bytes, image.offset)
     }

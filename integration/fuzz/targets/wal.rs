@@ -33,11 +33,11 @@ impl ContentSync for Content {
         Ok(piece.crc % 2 == 1)
     }
 
-    fn images(&self, _: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
+    fn journal(&self, _: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
         keep(JournaledData { blob: BlobId(7), offset: 9, bytes: b"data" }).map(|()| true)
     }
 
-    fn restore(&self, _: JournaledData<'_>) -> Result<()> {
+    fn replay(&self, _: JournaledData<'_>) -> Result<()> {
         Ok(())
     }
 }

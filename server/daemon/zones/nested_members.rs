@@ -85,7 +85,7 @@ fn why_unchecked(joined: &JoinedZone) -> Option<String> {
     if joined.report().is_ok_and(|report| !report.has_quorum) {
         return Some("this node has no quorum in it".to_owned());
     }
-    let error = joined.zone().be_current(ReadSet::Anything).err()?;
+    let error = joined.zone().read_barrier(ReadSet::Anything).err()?;
     Some(format!("this node's copy may be out of date: {error}"))
 }
 

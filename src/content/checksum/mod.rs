@@ -120,8 +120,8 @@ impl ChecksumStore {
     fn compute_from_store(&self, blob: BlobId, len: u64) -> Result<FrameChecksums> {
         let store = self.stores.of(blob)?;
         // Prefetch, so that the store can issue several requests at once.
-        store.objects.want(blob, len, 0..len);
-        let frame_bytes = FrameChecksums::from_frames(blob, 0, store.objects.grain(), Vec::new()).frame_bytes();
+        store.objects.prefetch(blob, len, 0..len);
+        let frame_bytes = FrameChecksums::from_frames(blob, 0, store.objects.block_size(), Vec::new()).frame_bytes();
         let (mut frames, mut at) = (Vec::new(), 0);
         while at < len {
             let end = (at + REMOTE_READ_BYTES).min(len);

@@ -287,13 +287,13 @@ impl Reclaimer {
                 break;
             }
             // An extent is no proof that its zone may read the bytes, because other nodes can create extents too.
-            if !zone.is_entitled(blob, chunk.start, chunk.end - chunk.start) {
+            if !zone.is_granted(blob, chunk.start, chunk.end - chunk.start) {
                 tracing::error!("a file refers to a range of blob {:016x} that its zone may not read", blob.0);
                 state.excluded.insert(blob);
                 break;
             }
             let mut data = vec![0; usize::try_from(chunk.end - chunk.start).map_err(|_| Error::Invalid)?];
-            if let Err(error) = self.source.read_to_copy(blob, chunk.start, &mut data) {
+            if let Err(error) = self.source.read_verified(blob, chunk.start, &mut data) {
                 self.finish_source(batch, progress)?;
                 if is_archived(&error) {
                     // The store's own warning reports it, and the other blobs can be read.

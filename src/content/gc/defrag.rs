@@ -148,7 +148,7 @@ impl Reclaimer {
         let mut sums = Vec::with_capacity(run.len());
         for (blob, piece) in run {
             let (part, after) = rest.split_at_mut_checked(piece.len as usize).ok_or(Error::Invalid)?;
-            self.source.read_to_copy(*blob, piece.blob_offset, part)?;
+            self.source.read_verified(*blob, piece.blob_offset, part)?;
             sums.push(crc32c::crc32c(part));
             rest = after;
         }

@@ -28,7 +28,7 @@
 //!
 //! For example, a sealed blob holds ten files of equal size, and eight are deleted. A pass copies the other two to a
 //! new segment and commits `Relocate`, which leaves the blob without live bytes. After the grace period, a pass commits
-//! `DropBlob` and condemns the blob. The file goes last, after a *GC barrier* ([`Zone::settle`]), because until then a
+//! `DropBlob` and condemns the blob. The file goes last, after a *GC barrier* ([`Zone::gc_barrier`]), because until then a
 //! recovery may still read it to verify the WAL.
 
 mod adopt;
@@ -311,7 +311,7 @@ impl Reclaimer {
             let caught_up = if self.store.deletions.has_leftover_blobs() {
                 catch_up_with_earlier_process(&*zone)
             } else {
-                zone.be_current(ReadSet::Anything)
+                zone.read_barrier(ReadSet::Anything)
             };
             // This zone may yet apply a command that names a leftover, so all of them stay until a later pass.
             if caught_up.is_err() {
@@ -439,7 +439,7 @@ impl Reclaimer {
         }
         // This is the GC barrier. It follows the listing above, so it covers the `DropBlob` of every listed blob.
         for zone in &self.zones.all() {
-            zone.settle()?;
+            zone.gc_barrier()?;
         }
         let mut by_store: BTreeMap<StoreId, Vec<BlobId>> = BTreeMap::new();
         for id in condemned {

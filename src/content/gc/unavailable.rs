@@ -51,7 +51,7 @@ impl Reclaimer {
 
     /// Starts the backoff if `error` shows that the zone has no quorum. Returns whether it did.
     pub(super) fn note_unavailable(&self, zone: &dyn Zone, error: &Error) -> bool {
-        let is_unavailable = zone.is_replicated() && matches!(error, Error::NoMajority(_) | Error::Unavailable(_));
+        let is_unavailable = zone.is_replicated() && matches!(error, Error::NoQuorum(_) | Error::Unavailable(_));
         if is_unavailable {
             tracing::debug!("postponing GC for an unavailable zone: {error}");
             self.zone_backoff.0.lock().insert(zone.info().id, self.now_ms() + BACKOFF_MS);

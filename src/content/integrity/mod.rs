@@ -107,7 +107,7 @@ impl Integrity {
 
     /// Whether verifying a blob takes requests to a store.
     pub fn is_remote(&self, blob: BlobId) -> bool {
-        self.store.reader.is_fetched(blob)
+        self.store.reader.is_remote(blob)
     }
 
     /// The parts of `ranges` that the zones refer to.
@@ -273,7 +273,7 @@ impl Integrity {
         let mut granted = Vec::new();
         for zone in self.zones.all().iter().filter(|zone| zone.is_replicated()) {
             let extents = extents_within(&**zone, blob, ranges)?;
-            granted.extend(extents.into_iter().filter(|extent| zone.is_entitled(blob, extent.blob_offset, extent.len)));
+            granted.extend(extents.into_iter().filter(|extent| zone.is_granted(blob, extent.blob_offset, extent.len)));
         }
         Ok(granted)
     }

@@ -95,7 +95,7 @@ impl Scrubbable for Integrity {
         let mut blobs = Vec::new();
         for (id, blob) in known_blobs(&self.zones.all())? {
             if blob.live > 0 && is_own(self.store.config().writer, id) {
-                blobs.push(StoredBlob { id, len: blob.len, is_remote: self.store.reader.is_fetched(id) });
+                blobs.push(StoredBlob { id, len: blob.len, is_remote: self.store.reader.is_remote(id) });
             }
         }
         Ok(blobs)

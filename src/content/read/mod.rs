@@ -125,7 +125,7 @@ impl BlobReader {
     fn read_file(&self, blob: BlobId, file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> Result<()> {
         match self.overlay.read(blob, file, buf, offset) {
             Some(patched) => patched,
-            None => file.read_through(buf, offset),
+            None => file.read_direct(buf, offset),
         }
     }
 
@@ -138,19 +138,19 @@ impl BlobReader {
     }
 
     /// Whether reads of the blob go to a remote store or its cache.
-    pub fn is_fetched(&self, blob: BlobId) -> bool {
+    pub fn is_remote(&self, blob: BlobId) -> bool {
         self.stores.is_remote(blob) && !self.segments.contains(blob)
     }
 
     /// Whether a range can be read without a request to a remote store.
     pub fn is_cached(&self, blob: BlobId, range: Range<u64>) -> bool {
         let len = range.end.saturating_sub(range.start);
-        !self.is_fetched(blob) || self.stores.of(blob).is_ok_and(|store| store.objects.cached(blob, range) >= len)
+        !self.is_remote(blob) || self.stores.of(blob).is_ok_and(|store| store.objects.cached(blob, range) >= len)
     }
 
     /// The bucket address and checksums of an uploaded blob.
     pub fn locator(&self, blob: BlobId) -> Option<BlobLocator> {
-        let address = self.stores.of(blob).ok()?.objects.address().filter(|_| self.is_fetched(blob))?;
+        let address = self.stores.of(blob).ok()?.objects.address().filter(|_| self.is_remote(blob))?;
         let sums = self.checksums.load(blob).ok()?;
         Some(BlobLocator { address, len: sums.len, sums: sums.coarser(BlobLocator::CHUNK) })
     }
@@ -245,7 +245,7 @@ impl BlobReader {
             return Ok(());
         }
         // The cached copy may be the corrupt one: invalidate it and retry.
-        store.distrust(sums.id, range.clone());
+        store.invalidate(sums.id, range.clone());
         self.fail_if_damaged(sums.id, &read()?)
     }
 
@@ -256,8 +256,12 @@ impl BlobReader {
         // The read itself will report the error.
         let Ok(sums) = self.checksums.get(blob) else { return true };
         // A read takes whole checksum frames. The store rounds to its own block size.
-        let step = if sums.frame_bytes() > store.objects.grain() { sums.frame_bytes() } else { 1 };
-        store.objects.want(blob, sums.len, range.start / step * step..range.end.next_multiple_of(step).min(sums.len))
+        let step = if sums.frame_bytes() > store.objects.block_size() { sums.frame_bytes() } else { 1 };
+        store.objects.prefetch(
+            blob,
+            sums.len,
+            range.start / step * step..range.end.next_multiple_of(step).min(sums.len),
+        )
     }
 
     /// Verifies a range of a blob as its file or store holds it, bypassing any cache, and updates the list of defects.
@@ -338,7 +342,7 @@ impl BlobReader {
         let sums = self.checksums.load_or_rebuild(blob)?;
         let store = self.stores.of(blob)?;
         for range in split_at_frames(0..sums.len, REMOTE_READ_BYTES) {
-            let bytes = block_on(store.objects.get_original(blob, range.clone()))?;
+            let bytes = block_on(store.objects.get_uncached(blob, range.clone()))?;
             sums.check(range.start, &check_length(blob, range, bytes)?)?;
         }
         Ok(sums.len)
@@ -359,7 +363,7 @@ fn mismatches(checksums: &[RangeChecksum], start: u64, bytes: &[u8]) -> Vec<Rang
 /// Downloads consecutive frames, and returns the damaged ones.
 fn verify_stored(store: &dyn ObjectStore, blob: BlobId, frames: &[RangeChecksum]) -> Result<Vec<Range<u64>>> {
     let (Some(first), Some(last)) = (frames.first(), frames.last()) else { return Ok(Vec::new()) };
-    match block_on(store.get_original(blob, first.offset..last.end())) {
+    match block_on(store.get_uncached(blob, first.offset..last.end())) {
         Ok(bytes) => Ok(mismatches(frames, first.offset, &bytes)),
         Err(Error::Corrupt(_)) if frames.len() == 1 => Ok(vec![first.range()]),
         // A compressed or encrypted object fails the whole request, so bisect it.

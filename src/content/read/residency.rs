@@ -138,7 +138,7 @@ impl ResidencyManager {
     fn warm_range(&self, blob: BlobId, range: Range<u64>) -> Result<()> {
         // This tells the cache the blob's length, for which each thread would otherwise ask the store.
         self.reader.prefetch(blob, 0..0);
-        match block_on(self.stores.of(blob)?.objects.get_ahead(blob, range)) {
+        match block_on(self.stores.of(blob)?.objects.get_low_priority(blob, range)) {
             // Relocated since it was listed.
             Ok(_) | Err(Error::NotFound) => Ok(()),
             Err(error) => Err(error),

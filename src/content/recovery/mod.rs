@@ -91,7 +91,7 @@ impl Recovery {
                 continue;
             }
             match list_sealed(&*store.objects) {
-                Ok(listed) if store.objects.traffic().is_some_and(|traffic| traffic.is_taken_over) => {
+                Ok(listed) if store.objects.stats().is_some_and(|traffic| traffic.is_taken_over) => {
                     // Counting on from the new owner's blobs would take the ids of its next ones.
                     let end = self.segments.counter().next() + OWN_IDS;
                     sealed.extend(listed.into_iter().filter(|(id, _)| id.origin().1 < end || known.contains_key(id)));

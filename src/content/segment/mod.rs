@@ -322,7 +322,7 @@ impl Segment {
         if self.needs_reread.swap(false, Ordering::AcqRel)
             && let Ok(file) = disk.open(&self.path)
         {
-            file.reread();
+            file.invalidate();
         }
     }
 
@@ -340,7 +340,7 @@ impl Segment {
         if data.len() < MIN_UNCACHED_BYTES {
             return self.write(data, at, writeback_step);
         }
-        let written = self.open_file()?.write_through(data, at);
+        let written = self.open_file()?.write_uncached(data, at);
         self.dirty.store(true, Ordering::Release);
         if !written? {
             self.pace_writeback(data.len(), writeback_step)?;

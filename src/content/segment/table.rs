@@ -73,7 +73,7 @@ impl SegmentTable {
         let path = self.ctx.layout.segment(id);
         let file = self.ctx.disk.create(&path)?;
         self.dir_sync.changed();
-        let checksums = InlineChecksums::new(self.stores.get(store)?.objects.grain(), self.checksum_log(id));
+        let checksums = InlineChecksums::new(self.stores.get(store)?.objects.block_size(), self.checksum_log(id));
         let segment = Segment::new(id, path, limit, file, self.ctx.now_ms()).with_checksums(Arc::new(checksums));
         let segment = Arc::new(if transient { segment.transient() } else { segment });
         self.segments.write().insert(id, Arc::clone(&segment));
@@ -82,7 +82,7 @@ impl SegmentTable {
 
     /// Loads the checksums of the segments that a previous process left for a store. Their frame size depends on it.
     pub fn load_checksums(&self, store: StoreId) -> Result<()> {
-        let grain = self.stores.get(store)?.objects.grain();
+        let grain = self.stores.get(store)?.objects.block_size();
         for segment in self.all().iter().filter(|segment| segment.id().store() == store) {
             let log = self.checksum_log(segment.id());
             if let Err(error) = segment.checksums().load(&*self.ctx.disk, &log, grain, segment.tail()) {

@@ -314,7 +314,7 @@ impl SpaceWaiter {
         let stores = self.stores.all().into_iter();
         let awaited =
             stores.filter(|store| store.objects.address().is_some() && self.segments.unsealed_bytes_for(store.id) > 0);
-        awaited.filter_map(|store| Some(store.objects.traffic()?.failed_tries)).reduce(|all, failed| all + failed)
+        awaited.filter_map(|store| Some(store.objects.stats()?.failed_tries)).reduce(|all, failed| all + failed)
     }
 
     /// Dead bytes in local blobs that are less than `percent` live.

@@ -31,7 +31,7 @@ fn flip(rig: &Rig, extent: &Extent) {
 }
 
 fn read_verified(rig: &Rig, extent: &Extent) -> Result<()> {
-    rig.store.read_to_copy(extent.blob, extent.blob_offset, &mut vec![0; extent.len as usize])
+    rig.store.read_verified(extent.blob, extent.blob_offset, &mut vec![0; extent.len as usize])
 }
 
 #[test]

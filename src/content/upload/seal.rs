@@ -98,7 +98,7 @@ impl Sealer {
             self.segments.sync_dir()?;
         }
         let is_local = store.is_local();
-        let grain = store.objects.grain();
+        let grain = store.objects.block_size();
         let is_covered = segment.checksums().uncovered(0..len).is_empty();
         let mut source = SegmentSource {
             sealer: self,

@@ -222,7 +222,7 @@ impl DiskFile for RealFile {
         super::mapped::map(&self.file, len)
     }
 
-    fn read_through(&self, buf: &mut [u8], offset: u64) -> Result<()> {
+    fn read_direct(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         let whole = buf.len() / BLOCK * BLOCK;
         if whole >= MIN_DIRECT_READ_BYTES
             && offset.is_multiple_of(BLOCK as u64)
@@ -241,7 +241,7 @@ impl DiskFile for RealFile {
         self.file.write_all_at(data, offset).map_err(|e| self.error("write", &e))
     }
 
-    fn write_through(&self, data: &[u8], offset: u64) -> Result<bool> {
+    fn write_uncached(&self, data: &[u8], offset: u64) -> Result<bool> {
         // RWF_DONTCACHE (Linux 6.14), which rustix does not define yet.
         let uncached = ReadWriteFlags::from_bits_retain(0x80);
         match rustix::io::pwritev2(&self.file, &[IoSlice::new(data)], offset, uncached) {
@@ -285,7 +285,7 @@ impl DiskFile for RealFile {
         self.file.sync_data().map_err(|e| self.error("sync", &e))
     }
 
-    fn reread(&self) {
+    fn invalidate(&self) {
         // Dirty pages stay cached. File systems that ignore this advice have no backing device.
         let _ = rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed);
     }
@@ -406,14 +406,14 @@ mod tests {
                     file.write_at(&bytes[..BLOCK], 0).unwrap();
                 } else {
                     file.sync_data().unwrap();
-                    file.reread();
+                    file.invalidate();
                 }
                 buf.fill(0);
-                file.read_through(&mut buf[..len], offset as u64).unwrap();
+                file.read_direct(&mut buf[..len], offset as u64).unwrap();
                 assert!(buf[..len] == bytes[offset..offset + len], "{len} bytes at {offset}, dirty: {is_dirty}");
             }
         }
-        let beyond = file.read_through(&mut buf[..MIN_DIRECT_READ_BYTES], (len - 10) as u64 / 4096 * 4096);
+        let beyond = file.read_direct(&mut buf[..MIN_DIRECT_READ_BYTES], (len - 10) as u64 / 4096 * 4096);
         assert!(matches!(beyond, Err(Error::Corrupt(_))), "{beyond:?}");
     }
 

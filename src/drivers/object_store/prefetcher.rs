@@ -68,7 +68,7 @@ impl ObjectReader {
     /// Prefetches the whole object. Returns `false` if there is not enough memory for that now.
     pub fn want(&self) -> bool {
         let len = self.prefetcher.open.get(self.id).map_or(0, |(len, _)| len);
-        self.prefetcher.ahead.want(self.id, len, 0..len)
+        self.prefetcher.ahead.prefetch(self.id, len, 0..len)
     }
 
     /// Fills `out` from `offset`. The range must be within the object.
@@ -105,7 +105,7 @@ impl ObjectStore for Open {
         self.fetch(id, range, false)
     }
 
-    fn get_ahead<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
+    fn get_low_priority<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         self.fetch(id, range, true)
     }
 
@@ -121,7 +121,7 @@ impl ObjectStore for Open {
         Box::pin(ready(Ok(Vec::new())))
     }
 
-    fn grain(&self) -> u64 {
+    fn block_size(&self) -> u64 {
         4096
     }
 

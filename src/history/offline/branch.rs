@@ -328,7 +328,7 @@ impl OfflineBranch {
         for part in read(&*self.zone, |state| state.locate(extent))? {
             let start = bytes.len();
             bytes.resize(start + part.len as usize, 0);
-            match self.member.content.read_to_copy(
+            match self.member.content.read_verified(
                 part.blob,
                 part.blob_offset,
                 bytes.get_mut(start..).unwrap_or_default(),

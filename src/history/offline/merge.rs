@@ -133,7 +133,7 @@ fn attempt(
 fn fence(upload: &Upload, key: &str) -> Result<Mark> {
     let shared = &*upload.member.shared;
     let absence = upload.branch.absence();
-    shared.be_current(ReadSet::Anything)?;
+    shared.read_barrier(ReadSet::Anything)?;
     let old = load::<Mark>(shared, key)?;
     // A mark of another branch is left from an earlier absence, and says nothing about this one.
     let base = old.filter(|old| old.branch == absence.branch).map_or(absence.base, |old| old.base);

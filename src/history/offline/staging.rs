@@ -51,7 +51,7 @@ impl Staging {
     /// Whether the zone still has all that was written. A leader frees the file if this member stays away for long.
     pub fn is_intact(&self) -> Result<bool> {
         let Some((ino, _)) = &self.file else { return Ok(true) };
-        self.member.shared.be_current(ReadSet::Anything)?;
+        self.member.shared.read_barrier(ReadSet::Anything)?;
         Ok(self.member.shared.inode(*ino)?.is_some_and(|inode| inode.allocated >= self.allocated))
     }
 

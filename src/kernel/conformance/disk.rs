@@ -86,7 +86,7 @@ fn content(disk: &dyn Disk, dir: &Path) {
     assert_eq!(read_all(&*disk.open(&dir.join("f")).unwrap()).len(), 20_100, "another handle sees the same file");
     file.write_at(b"not synced", 5000).unwrap();
     let before = read_all(&*file);
-    file.reread();
+    file.invalidate();
     assert!(read_all(&*file) == before, "reread loses neither synced nor dirty data");
 }
 

@@ -170,7 +170,7 @@ impl NexusFs {
         if flags.write {
             self.watch.writers.open(file);
             if let Ok(zone) = self.router.zone(file.zone())
-                && let Some(behind) = zone.behind()
+                && let Some(behind) = zone.write_behind()
             {
                 behind.opened(file.ino(), number);
             }

@@ -16,8 +16,8 @@ use crate::vfs::Invalidation;
 
 /// A caching client of one zone that receives invalidations.
 ///
-/// Implementors guarantee that `has` returns `true` for every file that they may still access, and that only `settle`
-/// and `unnamed` block.
+/// Implementors guarantee that `has` returns `true` for every file that they may still access, and that only `drain`
+/// and `invalidate_entry` block.
 pub trait InvalidationSink: Send + Sync {
     /// Returns the zone that this sink caches.
     fn zone(&self) -> ZoneIndex;
@@ -27,12 +27,10 @@ pub trait InvalidationSink: Send + Sync {
 
     /// Drain: waits for the requests in flight that may give the client new references. Returns `false` if some are
     /// still running at the deadline.
-    #[doc(alias = "drain")]
-    fn settle(&self, until: Instant) -> bool;
+    fn drain(&self, until: Instant) -> bool;
 
     /// Invalidates the cached attributes of these files. Must not block.
-    #[doc(alias = "invalidate_attributes")]
-    fn changed(&self, files: &[FileId]);
+    fn invalidate_attributes(&self, files: &[FileId]);
 
     /// Reports that these files may have lost a name, so the client should drop them unless they are in use. Must not
     /// block.
@@ -40,17 +38,14 @@ pub trait InvalidationSink: Send + Sync {
 
     /// Invalidates a directory entry that is permanently hidden, together with everything below it. No process is using
     /// the directory. May block.
-    #[doc(alias = "invalidate_entry")]
-    fn unnamed(&self, dir: FileId, name: &[u8]);
+    fn invalidate_entry(&self, dir: FileId, name: &[u8]);
 
     /// Invalidates everything that the client has cached. Must not block.
-    #[doc(alias = "invalidate_all")]
-    fn replaced(&self);
+    fn invalidate_all(&self);
 
     /// Ends exclusive caching: this node now has another client of the zone, whose writes take effect before this one
     /// is notified.
-    #[doc(alias = "end_exclusive_caching")]
-    fn accompanied(&self);
+    fn end_exclusive_caching(&self);
 
     /// The sink is the only one of its zone again.
     fn alone(&self) {}
@@ -76,9 +71,9 @@ pub trait InvalidationSink: Send + Sync {
     /// dropped its cache by then gives close-to-open consistency. May block.
     fn invalidate(&self, change: &Invalidation<'_>) {
         match *change {
-            Invalidation::Attributes(file) | Invalidation::Content(file, _) => self.changed(&[file]),
+            Invalidation::Attributes(file) | Invalidation::Content(file, _) => self.invalidate_attributes(&[file]),
             Invalidation::Entry { dir, previous, .. } => {
-                self.changed(&[dir]);
+                self.invalidate_attributes(&[dir]);
                 self.renamed(previous.as_slice());
             }
         }
@@ -150,19 +145,19 @@ impl InvalidationSinks {
 
     /// Invalidates a file's attributes in all sinks.
     pub(super) fn changed(&self, file: FileId) {
-        self.of(file.zone()).iter().for_each(|sink| sink.changed(&[file]));
+        self.of(file.zone()).iter().for_each(|sink| sink.invalidate_attributes(&[file]));
     }
 
     /// Invalidates a permanently hidden entry of an unused directory in all sinks.
     pub(super) fn unnamed(&self, dir: FileId, name: &[u8]) {
-        self.of(dir.zone()).iter().for_each(|sink| sink.unnamed(dir, name));
+        self.of(dir.zone()).iter().for_each(|sink| sink.invalidate_entry(dir, name));
     }
 
     /// Invalidates everything in the sinks of one zone, or of all zones.
     pub(super) fn replaced(&self, index: Option<ZoneIndex>) {
         let all: Vec<_> = alive(self.0.read().values().flatten()).collect();
         let affected = all.iter().filter(|sink| index.is_none_or(|index| sink.zone() == index));
-        affected.for_each(|sink| sink.replaced());
+        affected.for_each(|sink| sink.invalidate_all());
     }
 }
 
@@ -174,8 +169,8 @@ impl NexusFs {
         let of_zone = all.entry(new.zone()).or_default();
         of_zone.retain(|(_, other)| other.strong_count() > 0);
         for other in alive(&*of_zone) {
-            other.accompanied();
-            new.accompanied();
+            other.end_exclusive_caching();
+            new.end_exclusive_caching();
         }
         of_zone.push((self.mount.id, sink));
     }
@@ -207,7 +202,7 @@ impl NexusFs {
     /// determined within the timeout.
     pub fn in_use(&self, index: ZoneIndex, inodes: &[Ino], timeout: Duration) -> Option<Vec<Ino>> {
         let (sinks, until) = (self.sinks.of(index), Instant::now() + timeout);
-        if !sinks.iter().all(|sink| sink.settle(until)) {
+        if !sinks.iter().all(|sink| sink.drain(until)) {
             return None;
         }
         let is_used = |ino: &&Ino| {
@@ -245,7 +240,7 @@ impl NexusFs {
             sinks.iter().for_each(|sink| sink.renamed(&others));
         }
         let changed = files(&mut event.inodes.iter().copied());
-        sinks.iter().for_each(|sink| sink.changed(&changed));
+        sinks.iter().for_each(|sink| sink.invalidate_attributes(&changed));
         if event.command.is_edit() {
             for sink in &sinks {
                 event.directory_names(&|dir, name| sink.named_directory(FileId::new(index, dir), name, event));

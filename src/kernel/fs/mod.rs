@@ -345,7 +345,7 @@ impl NexusFs {
     /// Returns the errno for an error, honouring [`NexusFs::set_no_majority_read_only`].
     pub fn errno(&self, error: &Error) -> Errno {
         match error {
-            Error::NoMajority(_) if self.mount.no_majority_is_read_only.load(Ordering::Relaxed) => Errno::EROFS,
+            Error::NoQuorum(_) if self.mount.no_majority_is_read_only.load(Ordering::Relaxed) => Errno::EROFS,
             error => error.errno(),
         }
     }
@@ -358,8 +358,8 @@ impl NexusFs {
     /// state may have changed as a result.
     fn revalidate(&self, zone: &dyn Zone, read_set: ReadSet<'_>) -> Result<bool> {
         match self.consistency() {
-            Consistency::CloseToOpen => zone.catch_up(read_set),
-            Consistency::Strict => zone.be_current(read_set).map(|()| zone.is_replicated()),
+            Consistency::CloseToOpen => zone.try_read_barrier(read_set),
+            Consistency::Strict => zone.read_barrier(read_set).map(|()| zone.is_replicated()),
             Consistency::Relaxed => Ok(false),
         }
     }

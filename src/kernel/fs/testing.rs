@@ -148,11 +148,11 @@ impl ContentStore for TestContent {
         Ok(())
     }
 
-    fn is_fetched(&self, _blob: BlobId) -> bool {
+    fn is_remote(&self, _blob: BlobId) -> bool {
         self.fetched.load(Ordering::SeqCst)
     }
 
-    fn want(&self, blob: BlobId, range: std::ops::Range<u64>) -> bool {
+    fn prefetch(&self, blob: BlobId, range: std::ops::Range<u64>) -> bool {
         let mut wanted = self.wanted.lock();
         let bytes: u64 = wanted.iter().map(|(_, range)| range.end - range.start).sum();
         let fits = bytes + (range.end - range.start) <= self.prefetch_limit.load(Ordering::SeqCst);
@@ -166,7 +166,7 @@ impl ContentStore for TestContent {
         self.closed.lock().push(ino);
     }
 
-    fn scattered(&self, ino: Ino, range: std::ops::Range<u64>) {
+    fn note_fragmented(&self, ino: Ino, range: std::ops::Range<u64>) {
         self.scattered.lock().push((ino, range));
     }
 

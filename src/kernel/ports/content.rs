@@ -85,15 +85,13 @@ pub trait ContentSync: Send + Sync {
     fn sync(&self) -> Result<()>;
 
     /// Background sync: gives the guarantee of [`ContentSync::sync`] when no caller is waiting for it.
-    #[doc(alias = "background_sync")]
-    fn sync_behind(&self) -> Result<()> {
+    fn background_sync(&self) -> Result<()> {
         self.sync()
     }
 
     /// Upload in progress: returns whether most unsynced data is being uploaded to remote stores, where it will soon be
     /// durable. A background sync may then be postponed.
-    #[doc(alias = "is_uploading")]
-    fn is_leaving(&self) -> bool {
+    fn is_uploading(&self) -> bool {
         false
     }
 
@@ -102,16 +100,14 @@ pub trait ContentSync: Send + Sync {
 
     /// Recovery check: verifies a slice that an earlier run wrote and that other members of a zone know about. If a
     /// power loss destroyed it, reads of it fail from now on, so that it is fetched from those members.
-    #[doc(alias = "verify_recovered")]
-    fn doubt(&self, piece: &BlobSlice) -> Result<()> {
+    fn verify_recovered(&self, piece: &BlobSlice) -> Result<()> {
         let _ = piece;
         Ok(())
     }
 
     /// Invalidates cached reads before files start to refer to `piece`, which another node wrote. `None` means any
     /// slice. Data read from the blob earlier may predate the slice.
-    #[doc(alias = "invalidate")]
-    fn published(&self, piece: Option<&BlobSlice>) {
+    fn invalidate(&self, piece: Option<&BlobSlice>) {
         let _ = piece;
     }
 
@@ -121,16 +117,14 @@ pub trait ContentSync: Send + Sync {
     /// Returns `Ok(false)` if the data exceeds `limits` or cannot be determined; the caller must then call `sync`. It
     /// must also do so after an error, which always comes from `keep`. Calls must not overlap. Never waits for the
     /// disk.
-    #[doc(alias = "journal")]
-    fn images(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
+    fn journal(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
         let _ = (limits, keep);
         Ok(false)
     }
 
-    /// Replays data that [`ContentSync::images`] journaled before a crash. All later reads and checks see it, but no
+    /// Replays data that [`ContentSync::journal`] journaled before a crash. All later reads and checks see it, but no
     /// file is changed until the next `sync`, which makes it durable. Data of a sealed or deleted blob is ignored.
-    #[doc(alias = "replay")]
-    fn restore(&self, data: JournaledData<'_>) -> Result<()> {
+    fn replay(&self, data: JournaledData<'_>) -> Result<()> {
         let _ = data;
         Err(Error::NotSupported)
     }
@@ -154,8 +148,7 @@ pub trait ContentStore: ContentSync {
     /// Verified read, for the files of replicated zones and for data that is about to be copied. Even data on a local
     /// disk is verified against the checksums that were made when it was written. Fails with [`Error::Corrupt`] on a
     /// mismatch.
-    #[doc(alias = "read_verified")]
-    fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+    fn read_verified(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         self.read(blob, offset, buf)
     }
 
@@ -171,47 +164,41 @@ pub trait ContentStore: ContentSync {
         0
     }
 
-    /// Returns whether a blob is remote, so that sequential reads benefit from prefetching with [`ContentStore::want`].
-    #[doc(alias = "is_remote")]
-    fn is_fetched(&self, blob: BlobId) -> bool {
+    /// Returns whether a blob is remote, so that sequential reads benefit from prefetching with [`ContentStore::prefetch`].
+    fn is_remote(&self, blob: BlobId) -> bool {
         let _ = blob;
         false
     }
 
     /// Prefetch: starts to fetch a range of a blob and returns at once. Returns `false` under backpressure; the caller
     /// may retry later.
-    #[doc(alias = "prefetch")]
-    fn want(&self, blob: BlobId, range: Range<u64>) -> bool {
+    fn prefetch(&self, blob: BlobId, range: Range<u64>) -> bool {
         let _ = (blob, range);
         true
     }
 
-    /// Prefetch window: returns [`ObjectStore::depth`] of the blob's store.
-    #[doc(alias = "prefetch_window")]
-    fn depth(&self, blob: BlobId) -> u64 {
+    /// Prefetch window: returns [`ObjectStore::prefetch_window`] of the blob's store.
+    fn prefetch_window(&self, blob: BlobId) -> u64 {
         let _ = blob;
         0
     }
 
     /// Cache test: returns whether a range of a blob can be read without a request to its store.
-    #[doc(alias = "is_cached")]
-    fn is_at_hand(&self, blob: BlobId, range: Range<u64>) -> bool {
+    fn is_cached(&self, blob: BlobId, range: Range<u64>) -> bool {
         let _ = range;
-        !self.is_fetched(blob)
+        !self.is_remote(blob)
     }
 
     /// Blob locator: returns where one of this node's blobs is, once it is in a store that other nodes may be able to
     /// reach.
-    #[doc(alias = "locator")]
-    fn receipt(&self, blob: BlobId) -> Option<BlobLocator> {
+    fn locator(&self, blob: BlobId) -> Option<BlobLocator> {
         let _ = blob;
         None
     }
 
     /// Returns the store at the address in another node's [`BlobLocator`], if it is a peer store
-    /// ([`ObjectStore::neighbour`]) of a store configured here.
-    #[doc(alias = "peer_store")]
-    fn store_at(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+    /// ([`ObjectStore::peer_store`]) of a store configured here.
+    fn peer_store(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
         let _ = address;
         None
     }
@@ -223,13 +210,12 @@ pub trait ContentStore: ContentSync {
     }
 
     /// Pending upload: returns whether a blob belongs in a remote store but exists only on this machine.
-    #[doc(alias = "is_pending_upload")]
-    fn is_only_here(&self, blob: BlobId) -> bool {
+    fn is_pending_upload(&self, blob: BlobId) -> bool {
         let _ = blob;
         false
     }
 
-    /// Lists all blobs for which [`ContentStore::is_only_here`] holds, or returns `None` if it cannot.
+    /// Lists all blobs for which [`ContentStore::is_pending_upload`] holds, or returns `None` if it cannot.
     fn pending_uploads(&self) -> Option<Vec<BlobId>> {
         None
     }
@@ -261,8 +247,7 @@ pub trait ContentStore: ContentSync {
 
     /// Fragmentation hint: reports that a range of a file in the volume's own zone was read sequentially and consists
     /// of many small extents.
-    #[doc(alias = "note_fragmented")]
-    fn scattered(&self, ino: Ino, range: Range<u64>);
+    fn note_fragmented(&self, ino: Ino, range: Range<u64>);
 
     /// Fails with [`Error::NoSpace`] if `len` more bytes would not fit.
     fn check_space(&self, len: u64) -> Result<()>;
@@ -304,7 +289,7 @@ impl ContentStore for NoContent {
 
     fn closed(&self, _ino: Ino) {}
 
-    fn scattered(&self, _ino: Ino, _range: Range<u64>) {}
+    fn note_fragmented(&self, _ino: Ino, _range: Range<u64>) {}
 
     fn check_space(&self, _len: u64) -> Result<()> {
         Ok(())

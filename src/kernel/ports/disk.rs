@@ -87,8 +87,7 @@ pub trait DiskFile: Send + Sync {
     }
     /// Direct read, for large ranges that the caller caches itself. Where possible, uncached data goes from the disk
     /// straight into `buf` and bypasses the page cache. Fastest if `buf` is page-aligned and backed by huge pages.
-    #[doc(alias = "read_direct")]
-    fn read_through(&self, buf: &mut [u8], offset: u64) -> Result<()> {
+    fn read_direct(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         self.read_at(buf, offset)
     }
     /// Writes all of `data` at `offset`, growing the file as needed. On return the data survives a crash of this
@@ -97,8 +96,7 @@ pub trait DiskFile: Send + Sync {
     /// Uncached write, for large ranges that will not be read again soon. Starts writeback at once and drops the pages
     /// from the cache when it completes. Returns `false` if that is unsupported, in which case it is a plain
     /// `write_at`.
-    #[doc(alias = "write_uncached")]
-    fn write_through(&self, data: &[u8], offset: u64) -> Result<bool> {
+    fn write_uncached(&self, data: &[u8], offset: u64) -> Result<bool> {
         self.write_at(data, offset).map(|()| false)
     }
     /// Truncates the file, or extends it with zeros.
@@ -116,8 +114,7 @@ pub trait DiskFile: Send + Sync {
     }
     /// Invalidates clean cached pages, so that later reads come from the disk. After a failed sync, Linux may keep
     /// serving data that never reached the disk and treat it as clean.
-    #[doc(alias = "invalidate")]
-    fn reread(&self) {}
+    fn invalidate(&self) {}
     /// Starts writeback of the range's dirty pages without waiting for it.
     fn start_writeback(&self, offset: u64, len: u64) -> Result<()>;
     /// Returns the file descriptor, if this is a real file. Used for passthrough and mmap.

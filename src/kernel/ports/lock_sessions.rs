@@ -18,12 +18,10 @@ pub trait LockSessions: Send + Sync {
     fn begin(&self) -> Result<LockSession>;
 
     /// Returns whether a session's locks are valid: its lease has not expired and it has not been abandoned.
-    #[doc(alias = "is_valid")]
-    fn holds(&self, session: LockSession) -> bool;
+    fn is_valid(&self, session: LockSession) -> bool;
 
     /// Abandons a session, if it is the current one.
-    #[doc(alias = "abandon")]
-    fn give_up(&self, session: LockSession);
+    fn abandon(&self, session: LockSession);
 
     /// Renews a session now, and returns for how long it is valid, or `None` if it has been lost.
     fn extend(&self, _session: LockSession) -> Result<Option<Duration>> {

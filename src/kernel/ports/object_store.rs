@@ -158,19 +158,16 @@ pub trait ObjectStore: Send + Sync {
     }
     /// Prefetch: starts to fetch a range of a blob whose length is `len`, without waiting. Returns `false` under
     /// backpressure; the caller may retry later.
-    #[doc(alias = "prefetch")]
-    fn want(&self, id: BlobId, len: u64, range: Range<u64>) -> bool {
+    fn prefetch(&self, id: BlobId, len: u64, range: Range<u64>) -> bool {
         let _ = (id, len, range);
         true
     }
     /// Prefetch window: returns how many bytes ahead of a reader are currently worth prefetching, or 0 if unknown.
-    #[doc(alias = "prefetch_window")]
-    fn depth(&self) -> u64 {
+    fn prefetch_window(&self) -> u64 {
         0
     }
     /// Low-priority read, for prefetching. Requests that a caller is waiting for go first.
-    #[doc(alias = "get_low_priority")]
-    fn get_ahead<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
+    fn get_low_priority<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         self.get(id, range)
     }
     /// Returns a blob's length, or [`Error::NotFound`].
@@ -190,8 +187,7 @@ pub trait ObjectStore: Send + Sync {
     /// Lists at most `limit` blobs with ids above `after`, in ascending order.
     fn list<'a>(&'a self, after: BlobId, limit: usize) -> BoxFuture<'a, Result<Vec<Listed>>>;
     /// Uncached read: reads a range from the store itself, bypassing any local cache.
-    #[doc(alias = "get_uncached")]
-    fn get_original<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
+    fn get_uncached<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         self.get(id, range)
     }
     /// Returns how many bytes of a range are in the local cache.
@@ -218,8 +214,7 @@ pub trait ObjectStore: Send + Sync {
         None
     }
     /// Invalidate: reports that the data read from this range is corrupt. A cached copy of it is not used again.
-    #[doc(alias = "invalidate")]
-    fn distrust(&self, id: BlobId, range: Range<u64>) {
+    fn invalidate(&self, id: BlobId, range: Range<u64>) {
         let _ = (id, range);
     }
     /// Gives up ownership of the store by removing its owner marker, so that another volume can use it. Fails with
@@ -235,14 +230,12 @@ pub trait ObjectStore: Send + Sync {
     /// Peer store: returns a read-only client for the store with this [`ObjectStore::address`], if it is in the same
     /// bucket and uses the same encoding. The client shares this store's credentials, limits and counters. It has no
     /// cache, and its futures never block.
-    #[doc(alias = "peer_store")]
-    fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+    fn peer_store(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
         let _ = address;
         None
     }
     /// Statistics: returns the counters since the store was opened, or `None` if its requests cost nothing.
-    #[doc(alias = "stats")]
-    fn traffic(&self) -> Option<StoreStats> {
+    fn stats(&self) -> Option<StoreStats> {
         None
     }
     /// Returns what the requests have shown so far. Sends none.
@@ -260,8 +253,7 @@ pub trait ObjectStore: Send + Sync {
     }
     /// Block size: returns the size to which reads should be rounded, because a smaller read costs the same. A power of
     /// two from 4 KiB to 64 KiB.
-    #[doc(alias = "block_size")]
-    fn grain(&self) -> u64 {
+    fn block_size(&self) -> u64 {
         64 << 10
     }
     /// Returns whether the store is as fast as a local disk, so that caching its blobs gains nothing.

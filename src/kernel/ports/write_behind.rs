@@ -32,7 +32,7 @@ pub struct FileWrite {
 /// A write-behind buffer.
 ///
 /// Implementors guarantee:
-/// - A buffered write is visible at once to [`crate::Zone::inode`] and [`crate::Zone::read_written`].
+/// - A buffered write is visible at once to [`crate::Zone::inode`] and [`crate::Zone::read_buffered`].
 /// - A file's writes are proposed in order, and before any other command that names the file.
 /// - If a write is lost, all later buffered writes to that file are lost with it.
 /// - A loss is reported to every handle that contributed to it. Each `flush` reports it, until a `sync` or `write` has.

@@ -24,7 +24,7 @@ use crate::ports::write_behind::WriteBehind;
 /// state digests omit it.
 pub const APPLIED_KEY: &str = "applied";
 
-/// A `sys` key that never exists. [`Zone::settle`] deletes it as a no-op command.
+/// A `sys` key that never exists. [`Zone::gc_barrier`] deletes it as a no-op command.
 pub const SETTLED_KEY: &str = "settled";
 
 /// The maximum size of one part of a staged command.
@@ -91,8 +91,7 @@ pub trait Zone: Send + Sync {
 
     /// Read-your-writes transaction: runs `read` on the state with this node's write-behind buffer overlaid. Only
     /// [`MetaRead::inode`] and scans within one file's extents see the buffered writes.
-    #[doc(alias = "read_buffered")]
-    fn read_written(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+    fn read_buffered(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.read(read)
     }
 
@@ -128,8 +127,7 @@ pub trait Zone: Send + Sync {
     ///
     /// The WAL learns that a record was durable only from later records, and recovery verifies the content of all other
     /// records against their checksums. The barrier therefore appends one more record after the sync.
-    #[doc(alias = "gc_barrier")]
-    fn settle(&self) -> Result<()> {
+    fn gc_barrier(&self) -> Result<()> {
         self.sync()?;
         // A no-op that is admitted even when the WAL is nearly full.
         self.propose(&Command::SetSys { key: SETTLED_KEY.into(), value: None })?;
@@ -138,8 +136,7 @@ pub trait Zone: Send + Sync {
 
     /// Best-effort read barrier: waits until reads of `read_set` see every change that any node acknowledged before
     /// this call, or until it is clear that this is impossible. Returns `false` if the zone's reads are always current.
-    #[doc(alias = "try_read_barrier")]
-    fn catch_up(&self, read_set: ReadSet<'_>) -> Result<bool> {
+    fn try_read_barrier(&self, read_set: ReadSet<'_>) -> Result<bool> {
         let _ = read_set;
         Ok(false)
     }
@@ -165,8 +162,7 @@ pub trait Zone: Send + Sync {
 
     /// Strict read barrier: waits until reads of `read_set` see every change that any node acknowledged before this
     /// call, and fails if that cannot be confirmed.
-    #[doc(alias = "read_barrier")]
-    fn be_current(&self, read_set: ReadSet<'_>) -> Result<()> {
+    fn read_barrier(&self, read_set: ReadSet<'_>) -> Result<()> {
         let _ = read_set;
         Ok(())
     }
@@ -209,8 +205,7 @@ pub trait Zone: Send + Sync {
 
     /// Access check: returns whether this zone has been granted a range of a blob. Only granted ranges may be copied on
     /// its behalf. An extent is not proof of a grant, because other nodes can create extents too.
-    #[doc(alias = "is_granted")]
-    fn is_entitled(&self, blob: BlobId, offset: u64, len: u64) -> bool {
+    fn is_granted(&self, blob: BlobId, offset: u64, len: u64) -> bool {
         let _ = (blob, offset, len);
         true
     }
@@ -228,8 +223,7 @@ pub trait Zone: Send + Sync {
     }
 
     /// Write-behind: returns the buffer that batches writes, or `None` if proposing each write is cheap.
-    #[doc(alias = "write_behind")]
-    fn behind(&self) -> Option<&dyn WriteBehind> {
+    fn write_behind(&self) -> Option<&dyn WriteBehind> {
         None
     }
 

@@ -27,7 +27,7 @@ impl Coverage {
         let (mut data_bytes, mut reserved_bytes, mut at) = (0, 0, range.start);
         loop {
             let mut extents = Vec::new();
-            zone.read_written(&mut |state| {
+            zone.read_buffered(&mut |state| {
                 extents = machine::extents(state, ino, at, range.end, STEP_EXTENTS)?;
                 Ok(())
             })?;

@@ -284,14 +284,14 @@ impl InvalidationSink for Recorder {
     fn has(&self, file: FileId) -> bool {
         *self.held.lock() == Some(file)
     }
-    fn settle(&self, _: Instant) -> bool {
+    fn drain(&self, _: Instant) -> bool {
         true
     }
-    fn changed(&self, _: &[FileId]) {}
+    fn invalidate_attributes(&self, _: &[FileId]) {}
     fn renamed(&self, _: &[FileId]) {}
-    fn unnamed(&self, _: FileId, _: &[u8]) {}
-    fn replaced(&self) {}
-    fn accompanied(&self) {}
+    fn invalidate_entry(&self, _: FileId, _: &[u8]) {}
+    fn invalidate_all(&self) {}
+    fn end_exclusive_caching(&self) {}
     fn invalidate(&self, change: &Invalidation<'_>) {
         self.seen.lock().push(format!("{change:?}"));
     }

@@ -62,7 +62,7 @@ pub fn execute(
     let mut ctx = RequestContext::new(caller.uid, caller.gid).with_umask(caller.umask & 0o777).with_cancel(cancel);
     (ctx.groups, ctx.drops_privileges) = (Groups::List(&caller.groups), caller.drops_privileges);
     if let Err(error) = request.operation.as_ref().ok_or(Error::NotSupported).and_then(|op| execution.start(ctx, op)) {
-        if matches!(error, Error::Io(_) | Error::Corrupt(_) | Error::UnknownVersion(_) | Error::NoMajority(_)) {
+        if matches!(error, Error::Io(_) | Error::Corrupt(_) | Error::UnknownVersion(_) | Error::NoQuorum(_)) {
             tracing::error!("a client's request failed: {error}");
         }
         let mut error = wire::error_to_wire(&error);

@@ -193,11 +193,11 @@ impl InvalidationSink for Sink {
     }
 
     /// A file that is freed during its lookup is stale, which the client survives.
-    fn settle(&self, _: Instant) -> bool {
+    fn drain(&self, _: Instant) -> bool {
         true
     }
 
-    fn changed(&self, files: &[FileId]) {
+    fn invalidate_attributes(&self, files: &[FileId]) {
         let mut outbox = self.outbox.lock();
         files.iter().for_each(|file| outbox.changed(*file));
     }
@@ -207,15 +207,15 @@ impl InvalidationSink for Sink {
         files.iter().for_each(|file| outbox.unnamed(*file, false));
     }
 
-    fn unnamed(&self, _: FileId, _: &[u8]) {
-        self.replaced();
+    fn invalidate_entry(&self, _: FileId, _: &[u8]) {
+        self.invalidate_all();
     }
 
-    fn replaced(&self) {
+    fn invalidate_all(&self) {
         self.outbox.lock().revoke_all();
     }
 
-    fn accompanied(&self) {}
+    fn end_exclusive_caching(&self) {}
 
     fn invalidate(&self, change: &Invalidation<'_>) {
         let mut outbox = self.outbox.lock();

@@ -161,6 +161,6 @@ impl<'a> Lease<'a> {
     pub fn catch_up(&self, zones: &[[u8; 16]]) -> Result<()> {
         let tree = &self.search.parts.tree;
         let mut open = zones.iter().filter_map(|id| tree.zone_index(id));
-        open.try_for_each(|index| Ok(tree.zone(index)?.be_current(ReadSet::Anything)?))
+        open.try_for_each(|index| Ok(tree.zone(index)?.read_barrier(ReadSet::Anything)?))
     }
 }

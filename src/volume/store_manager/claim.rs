@@ -128,7 +128,9 @@ impl StoreManager {
         for zone in engine.zones.all() {
             blobs.extend(member_blobs(&*zone)?.into_iter().filter(|(_, blob)| blob.live > 0).map(|(id, _)| id));
         }
-        blobs.retain(|id| id.store() == store && id.origin().0 == engine.writer() && !engine.content.is_only_here(*id));
+        blobs.retain(|id| {
+            id.store() == store && id.origin().0 == engine.writer() && !engine.content.is_pending_upload(*id)
+        });
         Ok(blobs)
     }
 }

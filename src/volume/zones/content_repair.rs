@@ -111,7 +111,7 @@ impl ContentRepair<'_> {
             return self.engine.content.restore_damaged(slice, None);
         }
         let mut bytes = vec![0; slice.len as usize];
-        self.engine.all_content.read_to_copy(slice.blob, slice.blob_offset, &mut bytes)?;
+        self.engine.all_content.read_verified(slice.blob, slice.blob_offset, &mut bytes)?;
         self.engine.content.restore_damaged(slice, Some(&bytes))
     }
 
@@ -144,7 +144,7 @@ impl ContentRepair<'_> {
         for joined in self.zones.joined() {
             let zone: Arc<dyn Zone> = joined.zone().clone();
             let Some(known) = find_blob(&*zone, blob)? else { continue };
-            zone.be_current(ReadSet::Anything)?;
+            zone.read_barrier(ReadSet::Anything)?;
             if known.live > 0 {
                 let all = Ranges::from_iter([WHOLE_BLOB]);
                 let bytes = self.engine.rewriter().rewrite(&zone, blob, &all, Instant::now() + ROUND_TIMEOUT)?;

@@ -120,7 +120,7 @@ impl SavedFiles {
                 let mut bytes = vec![0; COPY_BYTES.min(extent.len - skip) as usize];
                 let read = match extent.blob {
                     BlobId::LOST => Err(Error::NotFound),
-                    blob => content.read_to_copy(blob, extent.blob_offset + skip, &mut bytes),
+                    blob => content.read_verified(blob, extent.blob_offset + skip, &mut bytes),
                 };
                 match read {
                     Ok(()) => file.write_all_at(&bytes, at + skip).map_err(failed(&target))?,

@@ -79,7 +79,7 @@ impl Listener for ZoneListener {
         let Some(events) = self.events.upgrade() else { return };
         let Some(content) = events.content.get() else { return };
         for piece in command.pieces() {
-            if let Err(error) = content.doubt(piece) {
+            if let Err(error) = content.verify_recovered(piece) {
                 tracing::warn!("cannot verify the recovered content of blob {:016x}: {error}", piece.blob.0);
             }
         }
@@ -89,8 +89,8 @@ impl Listener for ZoneListener {
         let Some(events) = self.events.upgrade() else { return };
         let Some(content) = events.content.get() else { return };
         match command {
-            None | Some(Command::Import { .. }) => content.published(None),
-            Some(command) => command.pieces().for_each(|piece| content.published(Some(piece))),
+            None | Some(Command::Import { .. }) => content.invalidate(None),
+            Some(command) => command.pieces().for_each(|piece| content.invalidate(Some(piece))),
         }
     }
 

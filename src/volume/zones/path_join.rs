@@ -66,7 +66,7 @@ impl Membership<'_> {
         let failed = |error| self.join_failed(error);
         let (mut outer, mut remaining) = (start, names);
         for _ in 0..MAX_HOPS {
-            outer.zone().be_current(ReadSet::Anything).map_err(failed)?;
+            outer.zone().read_barrier(ReadSet::Anything).map_err(failed)?;
             let mounts = self.engine.fs.zone_mounts(outer.index()).map_err(failed)?;
             let mount = mounts.into_iter().find(|mount| {
                 mount.path.len() <= remaining.len() && mount.path.iter().zip(remaining).all(|(one, other)| one == other)

@@ -74,7 +74,7 @@ impl OthersContent for CachedContent<'_> {
         let objects: Vec<_> = ranges.extract_if(.., |(blob, _)| blob.is_zone_object()).collect();
         // The reads below verify what this has cached, and report what it could not fetch.
         let _ = fetch_all(objects.clone(), &|object, range| {
-            block_on(self.stores.resources.cache()?.get_ahead(object, range)).map(drop)
+            block_on(self.stores.resources.cache()?.get_low_priority(object, range)).map(drop)
         });
         for (object, range) in objects {
             match self.stores.read(object, range.start, &mut vec![0; (range.end - range.start) as usize]) {

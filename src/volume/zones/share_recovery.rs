@@ -50,7 +50,7 @@ impl Sharing<'_> {
         // This proposal is a barrier: it marks this node's earlier proposals as abandoned, so none of them can apply
         // after it.
         let settled = Command::SetSys { key: SETTLED_KEY.into(), value: None };
-        if enclosing.propose(&settled).is_err() || enclosing.be_current(ReadSet::Anything).is_err() {
+        if enclosing.propose(&settled).is_err() || enclosing.read_barrier(ReadSet::Anything).is_err() {
             return Ok(false);
         }
         if self.engine.fs.zone_mounts(index)?.iter().any(|mount_point| mount_point.target.zone == joined.id().0) {

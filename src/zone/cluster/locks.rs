@@ -347,20 +347,20 @@ impl LockSessions for LockSessionManager {
         }
     }
 
-    fn holds(&self, session: LockSession) -> bool {
+    fn is_valid(&self, session: LockSession) -> bool {
         let own = self.own.lock();
         let is_own = session.member == self.me() && own.holds(session.number, Instant::now());
         is_own && !self.ended.load(Ordering::Acquire)
     }
 
-    fn give_up(&self, session: LockSession) {
+    fn abandon(&self, session: LockSession) {
         if session.member == self.me() {
             self.lose(session.number);
         }
     }
 
     fn extend(&self, session: LockSession) -> Result<Option<Duration>> {
-        if !self.holds(session) || !self.parts.runtime.block_on(self.renew(session.number, REQUEST_TIMEOUT))? {
+        if !self.is_valid(session) || !self.parts.runtime.block_on(self.renew(session.number, REQUEST_TIMEOUT))? {
             return Ok(None);
         }
         Ok(self.own.lock().until.map(|until| until.saturating_duration_since(Instant::now())))

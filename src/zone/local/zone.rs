@@ -94,7 +94,7 @@ impl Zone for LocalZone {
         self.inner.sync()
     }
 
-    fn settle(&self) -> Result<()> {
+    fn gc_barrier(&self) -> Result<()> {
         self.inner.settle()
     }
 

@@ -163,7 +163,7 @@ fn reread_tail(found: &Found, disk: &dyn Disk, dir: &Path) -> Result<bool> {
     }
     let mut any = false;
     for segment in scan.segments.iter().filter(|segment| segment.end.0 > scan.durable.0 + 1) {
-        disk.open(&segment_path(dir, segment.header.number))?.reread();
+        disk.open(&segment_path(dir, segment.header.number))?.invalidate();
         any = true;
     }
     Ok(any)
@@ -380,7 +380,7 @@ fn restore_images(
                     record.lsn
                 )));
             };
-            content.restore(image)?;
+            content.replay(image)?;
             scan.has_images = true;
         }
     }

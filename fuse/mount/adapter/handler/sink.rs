@@ -302,11 +302,11 @@ impl InvalidationSink for ZoneSink {
         self.handler.upgrade().is_some_and(|handler| handler.lookups.has(handler.view.fuse_id(file)))
     }
 
-    fn settle(&self, until: Instant) -> bool {
+    fn drain(&self, until: Instant) -> bool {
         self.handler.upgrade().is_none_or(|handler| handler.sinks.await_inode_replies(until))
     }
 
-    fn changed(&self, files: &[FileId]) {
+    fn invalidate_attributes(&self, files: &[FileId]) {
         self.with(|handler| handler.invalidator.changed(handler.nodes(files), false));
     }
 
@@ -326,14 +326,14 @@ impl InvalidationSink for ZoneSink {
         });
     }
 
-    fn unnamed(&self, dir: FileId, name: &[u8]) {
+    fn invalidate_entry(&self, dir: FileId, name: &[u8]) {
         // Names in a replicated zone expire within a moment.
         if self.is_local {
             self.with(|handler| handler.invalidate_mount_point(dir, name));
         }
     }
 
-    fn replaced(&self) {
+    fn invalidate_all(&self) {
         if !self.is_local {
             self.with(|handler| {
                 handler.invalidator.replaced();
@@ -342,7 +342,7 @@ impl InvalidationSink for ZoneSink {
         }
     }
 
-    fn accompanied(&self) {
+    fn end_exclusive_caching(&self) {
         self.set_shared(true);
         if !self.is_local {
             self.with(|handler| handler.invalidator.replaced());

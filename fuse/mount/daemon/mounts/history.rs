@@ -66,7 +66,7 @@ impl HistoryMounts for HistoryCaches {
         }
         let zone = self.volume.fs().router().zone(index)?;
         // A comparison sees only the writes that a replicated zone has committed, and it also works without a quorum.
-        if let Some(behind) = zone.behind()
+        if let Some(behind) = zone.write_behind()
             && had_writers
             && zone.confirm_quorum().is_ok()
         {

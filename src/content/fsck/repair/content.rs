@@ -42,7 +42,7 @@ impl BlobLookup<'_> {
     fn uploaded_len(&self, blob: BlobId) -> Option<u64> {
         let SegmentStore { stores, reader, checksums, .. } = self.store;
         let record = self.records.get(&blob)?;
-        if stores.of(blob).ok()?.shape.volatile || !reader.is_fetched(blob) || !checksums.was_sealed(blob, record.state)
+        if stores.of(blob).ok()?.shape.volatile || !reader.is_remote(blob) || !checksums.was_sealed(blob, record.state)
         {
             return None;
         }

@@ -148,6 +148,6 @@ fn fsync_in_a_branch_uploads_a_file_of_many_extents() {
 fn reading_copies_nothing_that_backups_hold() {
     let Aged { rig, file, .. } = Aged::new();
     rig.store.retain();
-    rig.store.scattered(file, 0..u64::MAX);
+    rig.store.note_fragmented(file, 0..u64::MAX);
     assert_eq!(rig.collect().unwrap().copied_bytes, 0);
 }

@@ -25,7 +25,7 @@ fn gc_never_changes_file_contents() {
                     rig.reclaimer.run_once().unwrap();
                 }
                 3 => rig = rig.killed().unwrap(),
-                4 => model.files.keys().for_each(|ino| rig.store.scattered(*ino, 0..u64::MAX)),
+                4 => model.files.keys().for_each(|ino| rig.store.note_fragmented(*ino, 0..u64::MAX)),
                 _ => model.step(&rig, &mut random).unwrap(),
             }
             if step % 25 == 0 {
@@ -74,7 +74,7 @@ fn a_randomly_written_file_is_defragmented_once_reported() {
     // Share blocks 50 to 59 with another file.
     let other = rig.create().unwrap();
     rig.clone_range(ino, 50 * BLOCK as u64, other, 0, 10 * BLOCK as u64).unwrap();
-    rig.store.scattered(ino, 0..200 * BLOCK as u64);
+    rig.store.note_fragmented(ino, 0..200 * BLOCK as u64);
     let done = rig.collect().unwrap();
     // The shared blocks were copied too, once for both files, because their blobs had become sparse.
     assert_eq!((done.copied_bytes, done.moved_bytes), (200 * BLOCK as u64, 210 * BLOCK as u64));
@@ -83,7 +83,7 @@ fn a_randomly_written_file_is_defragmented_once_reported() {
     assert_eq!(rig.extents(other).unwrap().len(), 10);
     model.assert_same(&rig, "defragmented");
     rig.assert_consistent("defragmented");
-    rig.store.scattered(ino, 0..200 * BLOCK as u64);
+    rig.store.note_fragmented(ino, 0..200 * BLOCK as u64);
     assert_eq!(rig.collect().unwrap().copied_bytes, 0, "once is enough");
     model.assert_same(&rig.killed().unwrap(), "after a kill");
 }

@@ -40,7 +40,7 @@ fn writers_readers_and_gc_run_concurrently() {
                     model.step(&rig, &mut random).unwrap();
                     if step % 10 == 0 {
                         model.assert_same(&rig, &format!("seed {seed:#x}, writer {writer}, step {step}"));
-                        model.files.keys().for_each(|ino| rig.store.scattered(*ino, 0..u64::MAX));
+                        model.files.keys().for_each(|ino| rig.store.note_fragmented(*ino, 0..u64::MAX));
                     }
                 }
                 model

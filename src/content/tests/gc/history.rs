@@ -26,7 +26,7 @@ fn gc_never_changes_snapshots_or_branches() {
                 0 => drop(rig.collect().unwrap()),
                 1 => drop(rig.reclaimer.collect_all().unwrap()),
                 2 => rig.prune(),
-                3 => writable[0].1.files.keys().for_each(|ino| rig.store.scattered(*ino, 0..u64::MAX)),
+                3 => writable[0].1.files.keys().for_each(|ino| rig.store.note_fragmented(*ino, 0..u64::MAX)),
                 kind @ (4 | 5) => {
                     let (point, model) = (rig.snapshot(Ino::ROOT, &format!("s{step}")), writable[0].1.clone());
                     if kind == 5 {
@@ -83,7 +83,7 @@ fn a_defragmented_file_still_shares_its_bytes_with_a_snapshot_and_a_branch() {
     let point = rig.snapshot(Ino::ROOT, "s");
     let branch = rig.branch(1, "b", point);
     rig.collect().unwrap();
-    rig.store.scattered(file, 0..u64::MAX);
+    rig.store.note_fragmented(file, 0..u64::MAX);
     rig.collect().unwrap();
     assert!(rig.extents(file).unwrap().len() < 5);
     assert_eq!(stored_bytes(&rig), 20_000);
@@ -101,7 +101,7 @@ fn reading_an_image_with_daily_snapshots_adds_no_space() {
         for block in 0..10 {
             rig.write(file, block * 3000 + day * 400, &[day as u8; 200]).unwrap();
         }
-        rig.store.scattered(file, 0..u64::MAX);
+        rig.store.note_fragmented(file, 0..u64::MAX);
         assert_eq!(rig.collect().unwrap().copied_bytes, 0);
     }
     assert_eq!(stored_bytes(&rig), 30_000 + 6 * 2000);

@@ -55,7 +55,7 @@ impl Zone for Shared {
 
     fn confirm_quorum(&self) -> Result<()> {
         match self.is_unreachable.load(Ordering::SeqCst) {
-            true => Err(Error::NoMajority("the other members are unreachable".into())),
+            true => Err(Error::NoQuorum("the other members are unreachable".into())),
             false => Ok(()),
         }
     }
@@ -80,11 +80,11 @@ impl Zone for Shared {
         self.zone.sync()
     }
 
-    fn settle(&self) -> Result<()> {
+    fn gc_barrier(&self) -> Result<()> {
         Ok(())
     }
 
-    fn be_current(&self, _interest: ReadSet<'_>) -> Result<()> {
+    fn read_barrier(&self, _interest: ReadSet<'_>) -> Result<()> {
         self.propose(&Command::SetSys { key: SETTLED_KEY.into(), value: None }).map(drop)
     }
 
@@ -92,7 +92,7 @@ impl Zone for Shared {
         true
     }
 
-    fn is_entitled(&self, _blob: BlobId, _offset: u64, _len: u64) -> bool {
+    fn is_granted(&self, _blob: BlobId, _offset: u64, _len: u64) -> bool {
         !self.is_forged
     }
 
@@ -192,7 +192,7 @@ fn a_relocation_that_commits_after_its_timeout_loses_no_data() {
     let (rig, shared, ino) = zone_with_sparse_blob();
     let source = rig.extents(ino).unwrap()[0].1.blob;
     shared.delays_relocation.store(true, Ordering::SeqCst);
-    assert!(matches!(rig.collect(), Err(Error::NoMajority(_))));
+    assert!(matches!(rig.collect(), Err(Error::NoQuorum(_))));
     for _ in 0..3 {
         // Whether these passes fail does not matter here.
         let _ = rig.collect();

@@ -39,7 +39,7 @@ fn prepared(rig: &Rig, random: &mut Rng) -> Model {
         rig.write(pieces, at * 700, &data).unwrap();
         model.write(pieces, at * 700, &data);
     }
-    rig.store.scattered(pieces, 0..20 * 700);
+    rig.store.note_fragmented(pieces, 0..20 * 700);
     model
 }
 

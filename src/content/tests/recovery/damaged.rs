@@ -46,8 +46,8 @@ fn a_damaged_range_is_neither_read_nor_sealed_until_restored() {
             // Before verification, a read returns whatever is on disk.
             store.read(lost.blob, lost.blob_offset, &mut buf).unwrap();
             assert_ne!(buf, data[..buf.len()]);
-            store.doubt(&lost).unwrap();
-            store.doubt(&whole).unwrap();
+            store.verify_recovered(&lost).unwrap();
+            store.verify_recovered(&whole).unwrap();
         }
         assert_eq!(store.damaged(), [lost], "run {run}");
         assert!(matches!(store.read(lost.blob, lost.blob_offset + 8000, &mut buf[..1]), Err(Error::Corrupt(_))));

@@ -67,7 +67,7 @@ fn small_syncs_survive_power_cuts_and_power_cuts_while_recovering() {
             rig.zone.sync().unwrap();
             match random.u64(..8) {
                 0 => {
-                    model.files.keys().for_each(|ino| rig.store.scattered(*ino, 0..u64::MAX));
+                    model.files.keys().for_each(|ino| rig.store.note_fragmented(*ino, 0..u64::MAX));
                     rig.collect().unwrap();
                 }
                 1 => rig.zone.checkpoint().unwrap(),

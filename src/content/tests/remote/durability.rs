@@ -120,7 +120,7 @@ fn sync(rig: &Rig, ino: Ino) {
     rig.zone.sync().unwrap();
     let blobs: Vec<_> = rig.extents(ino).unwrap().iter().map(|(_, extent)| extent.blob).collect();
     rig.store.upload(&blobs).unwrap();
-    assert!(blobs.iter().all(|blob| !rig.store.is_only_here(*blob)));
+    assert!(blobs.iter().all(|blob| !rig.store.is_pending_upload(*blob)));
 }
 
 /// Restarts from each captured state with all local segments deleted, and asserts that the model's files survive.
@@ -350,8 +350,11 @@ fn an_unreachable_store_does_not_block_other_stores() {
     *bucket.refuses.lock() = true;
     rig.clock.advance_ms(1_000_000);
     assert!(matches!(rig.reclaimer.run_once(), Err(Error::Unavailable(_))));
-    assert!(!rig.store.is_only_here(rig.extents(ino).unwrap()[0].1.blob), "nothing was uploaded to the other store");
-    assert!(rig.store.is_only_here(rig.extents(waits).unwrap()[0].1.blob));
+    assert!(
+        !rig.store.is_pending_upload(rig.extents(ino).unwrap()[0].1.blob),
+        "nothing was uploaded to the other store"
+    );
+    assert!(rig.store.is_pending_upload(rig.extents(waits).unwrap()[0].1.blob));
 }
 
 #[test]

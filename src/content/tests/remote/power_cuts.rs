@@ -229,7 +229,7 @@ fn a_large_file_is_uploaded_unsynced_and_is_transient_unless_a_caller_syncs() {
             rig.store.sync().unwrap();
         }
         let (ino, data) = stream(&rig, &mut Rng::with_seed(7));
-        assert_eq!(rig.store.is_leaving(), !awaited);
+        assert_eq!(rig.store.is_uploading(), !awaited);
         let synced = Arc::new(Mutex::new(0));
         let count = synced.clone();
         rig.disk

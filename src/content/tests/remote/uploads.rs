@@ -169,7 +169,7 @@ fn remote_files_are_defragmented_within_the_rate_limit() {
     }
     rig.collect().unwrap();
     let whole = 0..data.len() as u64;
-    rig.store.scattered(ino, whole.clone());
+    rig.store.note_fragmented(ino, whole.clone());
     remote.uploads.lock().unreachable = true;
     rig.clock.advance_ms(100_000);
     assert!(matches!(rig.reclaimer.run_once(), Err(Error::Unavailable(_))), "the error is reported");
@@ -177,7 +177,7 @@ fn remote_files_are_defragmented_within_the_rate_limit() {
     remote.uploads.lock().unreachable = false;
     rig.collect().unwrap();
     assert_eq!(rig.extents(ino).unwrap().len(), 200, "until it is read again");
-    rig.store.scattered(ino, whole);
+    rig.store.note_fragmented(ino, whole);
     let done = rig.collect().unwrap();
     assert_eq!(done.copied_bytes, data.len() as u64);
     assert!(rig.extents(ino).unwrap().len() <= 8, "{:?}", rig.extents(ino));

@@ -505,7 +505,7 @@ impl DiskFile for SimFile {
         }
     }
 
-    fn reread(&self) {
+    fn invalidate(&self) {
         let _state = self.disk.shared.state.lock();
         self.node.lock().reread();
     }

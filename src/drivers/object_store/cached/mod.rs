@@ -2,7 +2,7 @@
 //!
 //! Each cached blob is a sparse file named after its id, with the blob's length and with holes where nothing was
 //! fetched. There is no other state, so the cache survives a restart. If a crash leaves partly written data, the
-//! reader's checksums detect it and the reader invalidates it with [`ObjectStore::distrust`]. The local file of an
+//! reader's checksums detect it and the reader invalidates it with [`ObjectStore::invalidate`]. The local file of an
 //! uploaded blob is moved into the cache.
 //!
 //! Without a directory it only prefetches, and keeps data in memory until it is read.
@@ -139,7 +139,7 @@ impl CachedStore {
         memory: Arc<StoreMemory>,
     ) -> Result<CachedStore> {
         let hole_bytes = disk.as_ref().map_or(1, |(dir, _)| scan::hole_bytes(dir));
-        let unit = store.grain().max(hole_bytes).clamp(1, FRAME);
+        let unit = store.block_size().max(hole_bytes).clamp(1, FRAME);
         let fetchers = PrefetchWindow::requests(memory.most()) + SPARE_FETCHERS;
         let mut state = State::new(unit, disk.is_some(), memory);
         let found = disk.as_ref().map(|(dir, _)| scan::scan(dir, unit)).transpose()?;
@@ -427,7 +427,7 @@ impl Shared {
         let start = units.start * self.unit;
         let end = (units.end * self.unit).min(len);
         let began = Instant::now();
-        let got = if ahead { self.store.get_ahead(id, start..end) } else { self.store.get(id, start..end) };
+        let got = if ahead { self.store.get_low_priority(id, start..end) } else { self.store.get(id, start..end) };
         let got = wait(got);
         let whole = got.as_ref().ok().filter(|bytes| bytes.len() as u64 == end - start);
         let mut state = self.state.lock();

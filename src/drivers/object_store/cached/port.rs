@@ -34,22 +34,22 @@ impl ObjectStore for CachedStore {
         Box::pin(ready(self.0.read(id, offset, out)))
     }
 
-    fn want(&self, id: BlobId, len: u64, range: Range<u64>) -> bool {
+    fn prefetch(&self, id: BlobId, len: u64, range: Range<u64>) -> bool {
         let is_accepted = self.0.want(id, len, range);
         self.0.add_fetcher();
         is_accepted
     }
 
     /// Data that is read for later goes straight to the disk. From memory, it could be dropped before it is written.
-    fn get_ahead<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
+    fn get_low_priority<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         Box::pin(ready(self.0.write_through(id).and_then(|()| self.0.get(id, range))))
     }
 
-    fn depth(&self) -> u64 {
+    fn prefetch_window(&self) -> u64 {
         self.0.state.lock().depth.bytes()
     }
 
-    fn get_original<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
+    fn get_uncached<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         self.0.store.get(id, range)
     }
 
@@ -125,7 +125,7 @@ impl ObjectStore for CachedStore {
         self.0.disk.as_ref().map(|(_, limits)| limits.bytes)
     }
 
-    fn distrust(&self, id: BlobId, range: Range<u64>) {
+    fn invalidate(&self, id: BlobId, range: Range<u64>) {
         self.0.state.lock().distrust(id, &range);
     }
 
@@ -133,12 +133,12 @@ impl ObjectStore for CachedStore {
         self.0.store.address()
     }
 
-    fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
-        self.0.store.neighbour(address)
+    fn peer_store(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+        self.0.store.peer_store(address)
     }
 
-    fn grain(&self) -> u64 {
-        self.0.store.grain()
+    fn block_size(&self) -> u64 {
+        self.0.store.block_size()
     }
 
     fn is_local(&self) -> bool {
@@ -157,8 +157,8 @@ impl ObjectStore for CachedStore {
         self.0.store.observed()
     }
 
-    fn traffic(&self) -> Option<StoreStats> {
-        let traffic = self.0.store.traffic()?;
+    fn stats(&self) -> Option<StoreStats> {
+        let traffic = self.0.store.stats()?;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Some(StoreStats {
             cached_bytes: self.0.state.lock().disk_bytes(),

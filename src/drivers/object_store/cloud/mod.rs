@@ -540,7 +540,7 @@ impl ObjectStore for CloudStore {
         self.fetch(id, range, Urgency::Demand)
     }
 
-    fn get_ahead<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
+    fn get_low_priority<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         self.fetch(id, range, Urgency::Prefetch)
     }
 
@@ -598,7 +598,7 @@ impl ObjectStore for CloudStore {
         self.remote.name.parse().ok().filter(StoreUrl::is_bucket).map(|url| url.to_string())
     }
 
-    fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+    fn peer_store(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
         let (own, other): (StoreUrl, StoreUrl) = (self.address()?.parse().ok()?, address.parse().ok()?);
         // A `#` suffix means that the other store is compressed or encrypted.
         if (own.provider, &own.bucket) != (other.provider, &other.bucket) || address.contains('#') {
@@ -610,7 +610,7 @@ impl ObjectStore for CloudStore {
         Some(Arc::new(CloudStore::on(self.handle.clone(), remote)))
     }
 
-    fn grain(&self) -> u64 {
+    fn block_size(&self) -> u64 {
         BLOCK_BYTES
     }
 
@@ -629,7 +629,7 @@ impl ObjectStore for CloudStore {
         }
     }
 
-    fn traffic(&self) -> Option<StoreStats> {
+    fn stats(&self) -> Option<StoreStats> {
         Some(self.remote.counters.traffic(self.limiter.as_deref()))
     }
 }

@@ -98,13 +98,13 @@ fn large_blobs_use_multipart_upload() {
     let store = claimed(&Arc::default(), dir.path(), "v").unwrap();
     let bytes: Vec<u8> = (0..20_000_001_u32).map(|i| (i / 7) as u8).collect();
     let id = BlobId::new(3, 9);
-    let before = store.traffic().unwrap();
+    let before = store.stats().unwrap();
     assert!(matches!(block_on(store.put(id, &mut Memory::failing(bytes.clone(), 15_000_000))), Err(Error::Io(_))));
     assert_eq!(block_on(store.head(id)), Err(Error::NotFound));
     block_on(store.put(id, &mut Memory::new(bytes.clone()))).unwrap();
     assert_eq!(block_on(store.get(id, 0..20_000_001)).unwrap(), bytes);
     assert_eq!(block_on(store.put(id, &mut Memory::new(bytes.clone()))), Err(Error::Exists));
-    let after = store.traffic().unwrap();
+    let after = store.stats().unwrap();
     assert!(after.bytes_up - before.bytes_up >= 20_000_001 && after.puts - before.puts >= 5, "{after:?}");
 }
 
@@ -122,7 +122,7 @@ fn a_prefix_has_one_volume_and_one_daemon() {
     let copy = claimed(&objects, two.path(), "v").unwrap();
     assert!(matches!(block_on(old.delete(id)), Err(Error::Unavailable(text)) if text.contains("taken over")));
     assert!(block_on(old.put(BlobId::new(1, 2), &mut Memory::new("more"))).is_err());
-    assert!(old.traffic().unwrap().is_taken_over && !copy.traffic().unwrap().is_taken_over);
+    assert!(old.stats().unwrap().is_taken_over && !copy.stats().unwrap().is_taken_over);
     block_on(copy.put(BlobId::new(1, 3), &mut Memory::new("more"))).unwrap();
     // The original data directory can no longer be opened.
     assert!(matches!(claimed(&objects, one.path(), "v"), Err(Error::Corrupt(text)) if text.contains("copy")));
@@ -143,7 +143,7 @@ fn concurrent_writes_claim_once() {
             threads.into_iter().map(|thread| thread.join().unwrap()).collect()
         });
         assert_eq!(puts, vec![Ok(()); 8], "round {round}");
-        assert_eq!(store.traffic().unwrap().puts, 9);
+        assert_eq!(store.stats().unwrap().puts, 9);
     }
 }
 
@@ -203,7 +203,7 @@ fn demand_overtakes_prefetch() {
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(move || {
-                block_on(store.get_ahead(id, 0..LEN)).unwrap();
+                block_on(store.get_low_priority(id, 0..LEN)).unwrap();
                 done.lock().push("ahead");
             });
         }
@@ -277,7 +277,7 @@ fn a_full_segment_is_one_request_when_it_is_encrypted_and_takes_little_memory_wh
     let dir = tempfile::tempdir().unwrap();
     let store = claimed(&Arc::default(), dir.path(), "v").unwrap();
     let mut source = Mapped(Memory::new(vec![7; (8 << 20) + 4096]), store.memory.clone(), 0);
-    let before = store.traffic().unwrap().puts;
+    let before = store.stats().unwrap().puts;
     block_on(store.put(BlobId::new(1, 1), &mut source)).unwrap();
-    assert_eq!((store.traffic().unwrap().puts - before, source.2), (1, 1 << 20));
+    assert_eq!((store.stats().unwrap().puts - before, source.2), (1, 1 << 20));
 }

@@ -220,7 +220,8 @@ impl TransformStore {
         let start_of = |frame: u64| object.starts.get(frame as usize).copied().ok_or(Error::Invalid);
         let (from, to) = (start_of(first)?, start_of(end)?);
         let inner = self.inner_id(id);
-        let request = if ahead { self.inner.get_ahead(inner, from..to) } else { self.inner.get(inner, from..to) };
+        let request =
+            if ahead { self.inner.get_low_priority(inner, from..to) } else { self.inner.get(inner, from..to) };
         let stored = match request.await {
             // The object is shorter than its table says.
             Err(Error::Invalid) => return Err(damaged(id, "it is truncated")),
@@ -388,11 +389,11 @@ impl ObjectStore for TransformStore {
         Box::pin(self.read(id, range, false))
     }
 
-    fn get_ahead<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
+    fn get_low_priority<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         Box::pin(self.read(id, range, true))
     }
 
-    fn get_original<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
+    fn get_uncached<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         // A pass over the whole blob starts here, and should verify the stored table again.
         if range.start == 0 {
             self.tables.lock().remove(id);
@@ -451,9 +452,9 @@ impl ObjectStore for TransformStore {
         })
     }
 
-    fn distrust(&self, id: BlobId, range: Range<u64>) {
+    fn invalidate(&self, id: BlobId, range: Range<u64>) {
         self.tables.lock().remove(id);
-        self.inner.distrust(self.inner_id(id), range);
+        self.inner.invalidate(self.inner_id(id), range);
     }
 
     fn is_local(&self) -> bool {
@@ -468,8 +469,8 @@ impl ObjectStore for TransformStore {
         Some(self.inner.address()? + &self.coding())
     }
 
-    fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
-        let inner = self.inner.neighbour(address.strip_suffix(&self.coding())?)?;
+    fn peer_store(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+        let inner = self.inner.peer_store(address.strip_suffix(&self.coding())?)?;
         Some(Arc::new(TransformStore::new(inner, self.compression, self.keys.clone(), &self.scratch).ok()?))
     }
 
@@ -492,8 +493,8 @@ impl ObjectStore for TransformStore {
         })
     }
 
-    fn traffic(&self) -> Option<StoreStats> {
-        self.inner.traffic()
+    fn stats(&self) -> Option<StoreStats> {
+        self.inner.stats()
     }
 }
 

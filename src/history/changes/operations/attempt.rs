@@ -73,5 +73,5 @@ pub(crate) fn make_current(timeline: &Timeline, flush: bool) -> KernelResult<()>
         timeline.zone.confirm_quorum()?;
         timeline.zone.sync()?;
     }
-    timeline.zone.catch_up(ReadSet::Anything).map(drop)
+    timeline.zone.try_read_barrier(ReadSet::Anything).map(drop)
 }

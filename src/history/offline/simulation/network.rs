@@ -77,7 +77,7 @@ impl ContentStore for Blobs {
 
     fn closed(&self, _: Ino) {}
 
-    fn scattered(&self, _: Ino, _: Range<u64>) {}
+    fn note_fragmented(&self, _: Ino, _: Range<u64>) {}
 
     fn check_space(&self, _: u64) -> Result<()> {
         Ok(())

@@ -345,7 +345,7 @@ impl NexusFs {
     pub fn test_lock(&self, file_id: FileId, request: &LockRequest) -> Result<Option<LockFound>> {
         let (zone, ino) = self.router.resolve(file_id)?;
         let session = sessions(&*zone)?.begin()?;
-        zone.catch_up(ReadSet::Anything)?;
+        zone.try_read_barrier(ReadSet::Anything)?;
         let (wanted, mut found) = (request.of(session), None);
         zone.read(&mut |state| {
             found = locks_of(state, ino)?.first_blocker(&wanted);
@@ -377,7 +377,7 @@ impl NexusFs {
         self.held.returns.await_locks(file_id)?;
         let Some(session) = self.held.session(file_id, handle)? else { return Ok(()) };
         let zone = self.router.zone(file_id.zone())?;
-        if zone.is_offline() || sessions(&*zone)?.holds(session) {
+        if zone.is_offline() || sessions(&*zone)?.is_valid(session) {
             return Ok(());
         }
         self.lost(&*zone, session);
@@ -400,7 +400,7 @@ impl NexusFs {
 
     fn lost(&self, zone: &dyn Zone, session: LockSession) {
         if let Some(sessions) = zone.locks() {
-            sessions.give_up(session);
+            sessions.abandon(session);
         }
         match zone.is_offline() {
             true => self.held.forget(|_, held| held.session == session),
@@ -425,7 +425,7 @@ impl NexusFs {
     fn change_lock(&self, zone: &dyn Zone, ino: Ino, lock: FileLock, change: LockChange) -> Result<bool> {
         // Flush all files, because a lock may protect other files than its own. Taking a shared lock may downgrade an
         // exclusive one, so it counts as a release.
-        if let Some(behind) = zone.behind().filter(|_| change == LockChange::Release || !lock.exclusive) {
+        if let Some(behind) = zone.write_behind().filter(|_| change == LockChange::Release || !lock.exclusive) {
             // Lost writes are reported to the handles that made them.
             let _ = behind.flush_all();
         }
@@ -452,7 +452,7 @@ impl NexusFs {
                 ended = locks_ended(state, session)?;
                 Ok(())
             })?;
-            if ended || !sessions.holds(session) {
+            if ended || !sessions.is_valid(session) {
                 self.lost(zone, session);
                 return Err(Error::LockLost);
             }

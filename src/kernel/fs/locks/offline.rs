@@ -126,7 +126,7 @@ impl<'a> OfflineLocks<'a> {
             file.zone() == index
         });
         if let Some(manager) = zone.locks() {
-            ended.into_iter().for_each(|session| manager.give_up(session));
+            ended.into_iter().for_each(|session| manager.abandon(session));
         }
         Ok(())
     }

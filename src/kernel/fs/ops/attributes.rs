@@ -65,9 +65,9 @@ impl NexusFs {
     /// Returns `None` if the change has to be proposed.
     fn buffer_noop_setattr(&self, zone: &dyn Zone, ino: Ino, change: &AttrChange) -> Result<Option<Inode>> {
         let may_buffer = !self.is_strict() && self.authorship.is_owner() && !zone.is_offline();
-        let Some(behind) = zone.behind().filter(|_| may_buffer) else { return Ok(None) };
+        let Some(behind) = zone.write_behind().filter(|_| may_buffer) else { return Ok(None) };
         // Compare again after a read barrier, because another node may have changed the attributes.
-        if !change.changes_only_ctime(&existing_inode(zone, ino)?) || zone.be_current(ReadSet::Inode(ino)).is_err() {
+        if !change.changes_only_ctime(&existing_inode(zone, ino)?) || zone.read_barrier(ReadSet::Inode(ino)).is_err() {
             return Ok(None);
         }
         if change.changes_only_ctime(&existing_inode(zone, ino)?) { behind.touch(ino, zone.now()) } else { Ok(None) }

@@ -52,7 +52,7 @@ impl NexusFs {
         let mut retries = 0;
         'resolve: loop {
             let mut seen = None;
-            zone.read_written(&mut |state| {
+            zone.read_buffered(&mut |state| {
                 let inode = state.inode(ino)?.ok_or(Error::Stale)?;
                 regular(&inode)?;
                 let end = requested_end.min(inode.size).max(offset);
@@ -62,7 +62,7 @@ impl NexusFs {
             // The file's size may have changed since the last pass.
             let (inode, end, plan) = seen.ok_or(Error::Stale)?;
             if retries == 0
-                && let Some((_, remote)) = plan.runs.iter().find(|(_, extent)| self.content.is_fetched(extent.blob))
+                && let Some((_, remote)) = plan.runs.iter().find(|(_, extent)| self.content.is_remote(extent.blob))
             {
                 // An error in prefetching is reported by the read that needs the data.
                 if at == 0 && file.zone() != NO_ZONE {
@@ -74,7 +74,7 @@ impl NexusFs {
                 }
             }
             if plan.is_fragmented() && file.zone() == ZoneIndex(0) {
-                self.content.scattered(ino, at..end);
+                self.content.note_fragmented(ino, at..end);
             }
             for (run_offset, extent) in &plan.runs {
                 slice(out, offset, at, *run_offset)?.fill(0);
@@ -89,7 +89,7 @@ impl NexusFs {
                         "{} bytes of inode {ino} at offset {run_offset} are lost: a repair found their blob missing",
                         extent.len
                     ))),
-                    blob if zone.has_replicated_content() => self.content.read_to_copy(blob, extent.blob_offset, run),
+                    blob if zone.has_replicated_content() => self.content.read_verified(blob, extent.blob_offset, run),
                     blob => self.content.read(blob, extent.blob_offset, run),
                 };
                 match read {
@@ -232,7 +232,7 @@ impl NexusFs {
     pub(in crate::fs) fn check_writer(&self, file: FileId, handle: u64) -> Result<()> {
         self.check_locks(file, handle)?;
         let (zone, ino) = self.router.resolve(file)?;
-        zone.behind().map_or(Ok(()), |behind| behind.check(ino, handle))
+        zone.write_behind().map_or(Ok(()), |behind| behind.check(ino, handle))
     }
 
     /// Writes one chunk through the write-behind buffer and returns the new file size.
@@ -254,7 +254,7 @@ impl NexusFs {
     /// those of an author may not.
     fn behind<'a>(&self, zone: &'a dyn Zone, fence: Fence) -> Option<&'a dyn WriteBehind> {
         let may_buffer = self.consistency() != Consistency::Strict && !fence.is_held() && self.authorship.is_owner();
-        zone.behind().filter(|_| may_buffer && !zone.is_offline())
+        zone.write_behind().filter(|_| may_buffer && !zone.is_offline())
     }
 }
 

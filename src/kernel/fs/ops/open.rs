@@ -165,7 +165,7 @@ impl NexusFs {
     /// Handles the close of a descriptor: commits the file's buffered writes and reports any that were lost.
     pub fn flush(&self, file: FileId, handle: u64) -> Result<()> {
         let zone = self.router.zone(file.zone())?;
-        zone.behind()
+        zone.write_behind()
             .map_or(Ok(()), |behind| behind.flush(file.ino(), handle))
             .inspect_err(|_| self.writeback_errors.mark_reported(file))
     }
@@ -174,7 +174,7 @@ impl NexusFs {
     /// writes only once.
     pub fn sync_writes(&self, file: FileId, handle: u64) -> Result<()> {
         let zone = self.router.zone(file.zone())?;
-        zone.behind()
+        zone.write_behind()
             .map_or(Ok(()), |behind| behind.sync(file.ino(), handle))
             .inspect_err(|_| self.writeback_errors.mark_reported(file))
     }
@@ -183,7 +183,7 @@ impl NexusFs {
     pub fn release(&self, file: FileId, handle: u64) -> Result<()> {
         self.unlock_released(file, handle);
         if let Ok(zone) = self.router.zone(file.zone())
-            && let Some(behind) = zone.behind()
+            && let Some(behind) = zone.write_behind()
         {
             behind.released(file.ino(), handle);
         }
@@ -269,7 +269,7 @@ pub(super) fn with_writer<T>(
     writer: Option<u64>,
     change: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    let (Some(behind), Some(handle)) = (zone.behind(), writer) else { return change() };
+    let (Some(behind), Some(handle)) = (zone.write_behind(), writer) else { return change() };
     behind.opened(ino, handle);
     change().inspect_err(|_| behind.released(ino, handle))
 }

@@ -44,7 +44,7 @@ impl NexusFs {
         let (zone, ino) = self.router.resolve(file)?;
         let mut bytes = 0u64;
         self.each_blob(&*zone, ino, &mut |blob, len| {
-            if self.content.is_only_here(blob) {
+            if self.content.is_pending_upload(blob) {
                 bytes = bytes.saturating_add(len);
             }
         })?;
@@ -66,7 +66,7 @@ impl NexusFs {
         };
         // A blob that the file no longer uses must not fail its fsync. It may be damaged, or for a store that is gone.
         let needed = self.pending_by_extents(zone, ino)?;
-        if indexed.iter().all(|blob| needed.contains(blob) || !self.content.is_only_here(*blob)) {
+        if indexed.iter().all(|blob| needed.contains(blob) || !self.content.is_pending_upload(*blob)) {
             return Err(error);
         }
         self.upload_blobs(&needed)
@@ -80,7 +80,7 @@ impl NexusFs {
     fn pending_by_extents(&self, zone: &dyn Zone, ino: Ino) -> Result<Vec<BlobId>> {
         let mut pending = BTreeSet::new();
         self.each_blob(zone, ino, &mut |blob, _| {
-            if self.content.is_only_here(blob) {
+            if self.content.is_pending_upload(blob) {
                 pending.insert(blob);
             }
         })?;

@@ -12,7 +12,7 @@ impl NexusFs {
     pub fn set_protection(&self, file: FileId, protection: Protection) -> Result<()> {
         self.writable()?;
         let (zone, ino) = self.router.resolve(file)?;
-        zone.be_current(ReadSet::Inode(ino))?;
+        zone.read_barrier(ReadSet::Inode(ino))?;
         if existing_inode(&*zone, ino)?.protection() == protection {
             return Ok(());
         }

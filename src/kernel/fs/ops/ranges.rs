@@ -79,7 +79,7 @@ impl NexusFs {
         let mut limit = FIRST_SEEK_EXTENTS;
         while scanned < size && (what == Seek::Data || scanned < hole + UNIT_BYTES) {
             let mut seen = None;
-            zone.read_written(&mut |state| {
+            zone.read_buffered(&mut |state| {
                 seen = Some(plan(state, ino, scanned, size, limit)?);
                 Ok(())
             })?;

@@ -101,7 +101,7 @@ impl NexusFs {
         size: u64,
         blob: BlobId,
     ) -> Result<()> {
-        let depth = self.content.depth(blob);
+        let depth = self.content.prefetch_window(blob);
         let fragmented_end = read.end.saturating_add(MIN_FRAGMENTED_WINDOW_BYTES.max(depth / 4));
         for range in self.prefetcher.record_read(file, read, size, depth) {
             if range.start < fragmented_end || !self.prefetcher.is_fragmented(file) {
@@ -148,7 +148,7 @@ impl NexusFs {
         let mut ranges = Vec::new();
         for (_, extent) in &plan.runs {
             let range = extent.blob_offset..extent.blob_offset.saturating_add(extent.len);
-            if extent.blob.is_some() && !self.content.is_at_hand(extent.blob, range.clone()) {
+            if extent.blob.is_some() && !self.content.is_cached(extent.blob, range.clone()) {
                 ranges.push((extent.blob, range));
             }
         }
@@ -159,7 +159,7 @@ impl NexusFs {
     fn request(&self, ranges: Vec<BlobRange>) -> bool {
         let mut rejected = HashSet::new();
         for (blob, range) in coalesce(ranges) {
-            if !rejected.contains(&blob) && !self.content.want(blob, range) {
+            if !rejected.contains(&blob) && !self.content.prefetch(blob, range) {
                 rejected.insert(blob);
             }
         }

@@ -109,7 +109,7 @@ impl NexusFs {
     fn after_patch(&self, index: ZoneIndex, zone: &dyn Zone, patch: &Patch) -> Result<()> {
         let (sinks, until) = (self.sinks.of(index), Instant::now() + DRAIN_TIMEOUT);
         for sink in &sinks {
-            sink.settle(until);
+            sink.drain(until);
         }
         let file = |ino: Ino| FileId::new(index, ino);
         let unlinked: BTreeSet<_> = patch.unlink.iter().map(|name| name.ino).collect();

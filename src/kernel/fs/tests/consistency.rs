@@ -23,7 +23,7 @@ struct Shared {
 
 impl Zone for Shared {
     fn propose(&self, command: &Command) -> crate::Result<Outcome> {
-        self.be_current(ReadSet::Anything)?;
+        self.read_barrier(ReadSet::Anything)?;
         self.here.propose(command)
     }
 
@@ -43,12 +43,12 @@ impl Zone for Shared {
         self.here.sync()
     }
 
-    fn catch_up(&self, read_set: ReadSet<'_>) -> crate::Result<bool> {
-        let _ = self.be_current(read_set);
+    fn try_read_barrier(&self, read_set: ReadSet<'_>) -> crate::Result<bool> {
+        let _ = self.read_barrier(read_set);
         Ok(true)
     }
 
-    fn be_current(&self, _: ReadSet<'_>) -> crate::Result<()> {
+    fn read_barrier(&self, _: ReadSet<'_>) -> crate::Result<()> {
         self.barriers.fetch_add(1, Ordering::SeqCst);
         if self.is_partitioned.load(Ordering::SeqCst) {
             return Err(Error::Unavailable("cut off".into()));

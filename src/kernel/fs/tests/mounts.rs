@@ -93,25 +93,25 @@ impl InvalidationSink for RecordingSink {
         file_id == self.used
     }
 
-    fn settle(&self, _until: Instant) -> bool {
+    fn drain(&self, _until: Instant) -> bool {
         true
     }
 
-    fn changed(&self, files: &[FileId]) {
+    fn invalidate_attributes(&self, files: &[FileId]) {
         self.changed.lock().extend(files);
     }
 
     fn renamed(&self, _nodes: &[FileId]) {}
 
-    fn unnamed(&self, dir: FileId, name: &[u8]) {
+    fn invalidate_entry(&self, dir: FileId, name: &[u8]) {
         self.unnamed.lock().push((dir, name.to_vec()));
     }
 
-    fn replaced(&self) {
+    fn invalidate_all(&self) {
         *self.replacements.lock() += 1;
     }
 
-    fn accompanied(&self) {}
+    fn end_exclusive_caching(&self) {}
 }
 
 #[test]

@@ -92,7 +92,7 @@ impl Recorder {
         if !self.inherited.contains_key(&id) {
             return Ok(());
         }
-        zone.be_current(ReadSet::Anything)?;
+        zone.read_barrier(ReadSet::Anything)?;
         let (state, mut closed_ns) = (read(zone, journal_state)?, HashMap::new());
         for first in (state.first..state.next).step_by(BATCH) {
             let entries = read(zone, |state| journal_entries(state, first..first + BATCH as u64, BATCH))?;

@@ -197,7 +197,7 @@ fn followed_zones(log: &AuditLog) -> impl Iterator<Item = (ZoneIndex, std::sync:
 
 /// Takes or renews the lease. Returns `false` if another member has it.
 fn take_lease(log: &AuditLog, zone: &dyn Zone) -> Result<bool> {
-    zone.be_current(ReadSet::Anything)?;
+    zone.read_barrier(ReadSet::Anything)?;
     let (node, now_sec) = (log.host.node(), zone.now().sec);
     let stored = read(zone, |state| state.get(Table::Sys, &keys::sys(LEASE_KEY)))?;
     let lease = stored.as_ref().and_then(|bytes| serde_json::from_slice::<Lease>(bytes).ok());

@@ -220,7 +220,7 @@ fn connect(
     store = store.with_proof(lost_claim::proof(dir, id, code.clone()));
     let mut away = None;
     match store.claim_if(claimant, precondition) {
-        Err(nexus_kernel::Error::Unavailable(_)) if !new && store.traffic().is_some_and(|seen| seen.is_taken_over) => {
+        Err(nexus_kernel::Error::Unavailable(_)) if !new && store.stats().is_some_and(|seen| seen.is_taken_over) => {
             away = Some(format!("{} {}", location.url, remote::TAKEN_OVER));
         }
         Err(nexus_kernel::Error::Unavailable(why)) if !new => {

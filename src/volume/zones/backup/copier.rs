@@ -102,7 +102,7 @@ impl Copier<'_> {
                 break;
             }
             let mut bytes = vec![0; (piece.end - piece.start) as usize];
-            match self.content.read_to_copy(blob, piece.start, &mut bytes) {
+            match self.content.read_verified(blob, piece.start, &mut bytes) {
                 Ok(()) => copy.add(piece.start, &bytes),
                 Err(error) if began.elapsed() >= SLOW_FAILURE => {
                     self.failures.note(blob, std::mem::take(&mut pieces), error);

@@ -59,7 +59,7 @@ impl Image {
                 let Extent { blob, blob_offset, len } = model::decode("extent", value)?;
                 if is_foreign(blob) {
                     found.foreign_extents.entry(blob).or_default().push(blob_offset..blob_offset.saturating_add(len));
-                } else if blob.is_some() && !self.zone.is_entitled(blob, blob_offset, len) {
+                } else if blob.is_some() && !self.zone.is_granted(blob, blob_offset, len) {
                     found.withheld.insert(Key::from(key));
                 }
                 Ok(ControlFlow::Continue(()))
@@ -91,7 +91,7 @@ impl Image {
             // A member can forge an extent in this node's private content. A restore must not take it for the zone's.
             Table::Extent if self.checks_grants => match model::decode::<Extent>("extent", value) {
                 Ok(Extent { blob, blob_offset, len })
-                    if blob.is_some() && !self.zone.is_entitled(blob, blob_offset, len) =>
+                    if blob.is_some() && !self.zone.is_granted(blob, blob_offset, len) =>
                 {
                     model::encode(&Extent { len, blob: BlobId::LOST, blob_offset: 0 }).ok()
                 }

@@ -86,7 +86,7 @@ impl Offline<'_> {
             let switch = joined.zone().switch();
             if !joined.is_witness() && !switch.is_offline() && switch.is_in_contact() {
                 // Without a quorum, what this node knows is still worth listing.
-                let _ = joined.zone().be_current(ReadSet::Anything);
+                let _ = joined.zone().read_barrier(ReadSet::Anything);
             }
             let mut found = Vec::new();
             for (_, record) in records(joined)?.0 {
@@ -139,7 +139,7 @@ impl Offline<'_> {
             )));
         }
         joined.served().sync()?;
-        zone.be_current(ReadSet::Anything)?;
+        zone.read_barrier(ReadSet::Anything)?;
         let (open, mut obsolete) = records(joined)?;
         let (key, record) = choose(joined, open, path)?;
         let conflict = self.describe(joined, &record)?;

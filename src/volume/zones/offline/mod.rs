@@ -173,7 +173,7 @@ impl Offline<'_> {
         if zone.switch().probe(PROBE_TIMEOUT).is_none() {
             return no_quorum();
         }
-        let synced = driver.joined.served().sync().and_then(|()| zone.be_current(ReadSet::Anything));
+        let synced = driver.joined.served().sync().and_then(|()| zone.read_barrier(ReadSet::Anything));
         match synced.and_then(|()| Ok(!driver.is_eventual() || driver.member.is_ready()?)) {
             _ if driver.branch().is_some() => no_quorum(),
             // A leader has its quorum even if nobody can send it changes, or fetch its content.

@@ -205,7 +205,7 @@ impl ZoneStores<'_> {
     fn with_store(&self, joined: &Arc<JoinedZone>, work: impl FnOnce(&ZoneStore) -> CodedResult<()>) -> Result<()> {
         let run = || {
             check_has_files(joined)?;
-            joined.zone().catch_up(ReadSet::Anything)?;
+            joined.zone().try_read_barrier(ReadSet::Anything)?;
             if joined.store_writer().is_none() {
                 return Err(error!(InvalidState, "it has no store").hint("`nexus-fuse zone store ZONE URL` sets one"));
             }
@@ -271,7 +271,7 @@ impl ZoneStores<'_> {
     fn switch_to(&self, joined: &Arc<JoinedZone>, new: &NewZoneStore) -> CodedResult<()> {
         check_has_files(joined)?;
         let zone = joined.zone();
-        zone.be_current(ReadSet::Anything)?;
+        zone.read_barrier(ReadSet::Anything)?;
         let location = self.complete(&new.location)?;
         let old = read(&**zone, |state| SETTING.get(state))?;
         let setting = match &old {

@@ -36,7 +36,7 @@ fn read_frames(store: &ZoneStore, id: BlobId, object: &Object, offset: u64, out:
     let cache = store.resources.cache()?;
     match block_on(cache.read(id, offset, out)) {
         Ok(()) if object.damage(&frames, out).is_empty() => return Ok(()),
-        Ok(()) => cache.distrust(id, frames.clone()),
+        Ok(()) => cache.invalidate(id, frames.clone()),
         // The cache fetches more than was asked for, so the damage may be elsewhere.
         Err(error) if is_object_damage(&error) => {}
         // Another member may have deleted it already.
@@ -66,7 +66,7 @@ fn read_frames(store: &ZoneStore, id: BlobId, object: &Object, offset: u64, out:
 
 /// Whether an object has been compacted since its reader looked up the extent.
 fn is_obsolete(store: &ZoneStore, id: BlobId) -> Result<bool> {
-    nexus_kernel::Zone::catch_up(store.zone(), ReadSet::Anything)?;
+    nexus_kernel::Zone::try_read_barrier(store.zone(), ReadSet::Anything)?;
     Ok(!store.is_live(id)?)
 }
 
@@ -142,7 +142,7 @@ async fn fetch(store: &ZoneStore, id: BlobId, range: Range<u64>, priority: Prior
     if let Some(bucket) = bucket {
         let reply = match priority {
             Priority::Demand => bucket.objects.get(id, range.clone()).await,
-            Priority::Prefetch => bucket.objects.get_ahead(id, range.clone()).await,
+            Priority::Prefetch => bucket.objects.get_low_priority(id, range.clone()).await,
         };
         let error = match reply {
             Err(error) if matches!(error, Error::Unavailable(_)) || TransformStore::is_missing_key(&error) => error,
@@ -182,7 +182,7 @@ impl ObjectStore for AllObjects {
         Box::pin(async move { fetch(&*self.store_of(id)?, id, range, Priority::Demand).await })
     }
 
-    fn get_ahead<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
+    fn get_low_priority<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         Box::pin(async move { fetch(&*self.store_of(id)?, id, range, Priority::Prefetch).await })
     }
 

@@ -227,7 +227,7 @@ impl Registry {
         let mut bytes = 0;
         for ino in files {
             // Offline, this is the branch, whose content reaches the store only after the merge.
-            joined.served().read_written(&mut |state| {
+            joined.served().read_buffered(&mut |state| {
                 for (_, extent) in machine::extents(state, *ino, 0, u64::MAX, usize::MAX)? {
                     if extent.blob.is_some() && !extent.blob.is_zone_object() {
                         bytes += extent.len;
@@ -376,7 +376,7 @@ impl ObjectAccess for Registry {
     fn prefetch(&self, object: BlobId, range: Range<u64>) -> bool {
         // The read that needs the range reports any error.
         let Ok(record) = self.of_object(object).and_then(|store| store.object(object)) else { return true };
-        self.resources.cache().ok().is_none_or(|cache| cache.want(object, record.len, range))
+        self.resources.cache().ok().is_none_or(|cache| cache.prefetch(object, record.len, range))
     }
 
     fn is_cached(&self, object: BlobId, range: Range<u64>) -> bool {
@@ -385,7 +385,7 @@ impl ObjectAccess for Registry {
     }
 
     fn prefetch_window(&self) -> u64 {
-        self.resources.cache().map_or(0, |cache| cache.depth())
+        self.resources.cache().map_or(0, |cache| cache.prefetch_window())
     }
 
     fn admit(&self, joined: &Arc<JoinedZone>, len: u64) -> Result<Option<StoreId>> {

@@ -136,7 +136,7 @@ fn watch_progress(store: &ZoneStore) -> Result<bool> {
 /// Keeps the error of a task, and logs it if it is new. A lost quorum has a condition of its own.
 fn note<T>(store: &ZoneStore, action: &str, result: &Result<T>, slot: fn(&mut Failures) -> &mut Option<Error>) {
     let error = match result {
-        Ok(_) | Err(Error::NoMajority(_) | Error::Remote | Error::Paused) => None,
+        Ok(_) | Err(Error::NoQuorum(_) | Error::Remote | Error::Paused) => None,
         Err(_) if store.members.obstacle().is_some() || store.zone().is_paused() == Ok(true) => None,
         Err(error) => Some(error),
     };
@@ -286,7 +286,7 @@ pub fn collect_now(store: &ZoneStore) -> Result<u64> {
     if store.members.obstacle().is_some() || access::connection(store, generation)?.is_none() {
         return Ok(0);
     }
-    store.zone().be_current(ReadSet::Anything)?;
+    store.zone().read_barrier(ReadSet::Anything)?;
     store.uploads.backoff.end_pause();
     let mut freed = 0;
     let mut may_retry = true;
@@ -365,7 +365,7 @@ fn await_backup(store: &ZoneStore, depth: Depth) -> Result<()> {
         return Err(Error::Unavailable(obstacle.into()));
     }
     store.zone().sync()?;
-    store.zone().be_current(ReadSet::Anything)?;
+    store.zone().read_barrier(ReadSet::Anything)?;
     store.uploads.backoff.end_pause();
     access::check(store)?;
     if access::is_usable(store)? && migration::remaining(store)?.is_empty() {

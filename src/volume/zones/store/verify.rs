@@ -53,7 +53,7 @@ pub fn check(store: &ZoneStore, id: BlobId) -> Result<bool> {
         return Ok(false);
     }
     // This node may not know yet that the object has been deleted, or has moved to another store.
-    nexus_kernel::Zone::be_current(store.zone(), ReadSet::Anything)?;
+    nexus_kernel::Zone::read_barrier(store.zone(), ReadSet::Anything)?;
     if store.object(id).ok() != Some(object) || !store.is_live(id)? {
         return Ok(false);
     }

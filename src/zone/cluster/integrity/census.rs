@@ -70,7 +70,7 @@ pub struct MissingContent {
 /// Takes a census, and returns the files that have bytes without a copy. Must not be called from an async task.
 pub fn missing_content(joined: &JoinedZone) -> Result<MissingContent> {
     // Without a quorum, the local state is the best that there is.
-    let _ = joined.zone().catch_up(ReadSet::Anything);
+    let _ = joined.zone().try_read_barrier(ReadSet::Anything);
     let census = take(joined, 1, &mut |_, _| Ok(()))?;
     let mut missing = MissingContent { absent: census.absent, ..MissingContent::default() };
     let mut add = |ino: Ino, bytes: u64, cause: Cause| {
@@ -172,7 +172,7 @@ pub(crate) fn take(joined: &JoinedZone, enough: usize, visit: &mut Visit<'_>) ->
     let live_bytes = blobs.iter().map(|(_, blob)| blob.live).sum::<u64>();
     blobs.retain(|(blob, _)| !joined.has_object(*blob));
     let mut missing = counter.count(&blobs, enough, visit)?;
-    if !missing.is_empty() && counter.absent.is_empty() && joined.zone().be_current(ReadSet::Anything).is_ok() {
+    if !missing.is_empty() && counter.absent.is_empty() && joined.zone().read_barrier(ReadSet::Anything).is_ok() {
         // This node may have been behind, and the others have deleted what they know to be dead.
         let mut again = live_blobs(joined)?;
         again.retain(|(blob, _)| missing.contains_key(blob));

@@ -26,7 +26,7 @@ pub fn free(joined: &JoinedZone, pinned: &BTreeSet<BlobId>) -> Result<u64> {
         return refused("no replica is freed until the zone is repaired");
     }
     joined.zone().confirm_quorum()?;
-    joined.zone().be_current(ReadSet::Anything)?;
+    joined.zone().read_barrier(ReadSet::Anything)?;
     let wanted = joined.copies().replica_count();
     let mut freed_bytes = 0;
     let result = census::take(joined, usize::MAX, &mut |holders, copies| {

@@ -87,7 +87,7 @@ pub fn unreadable<'a>(
         return Ok(wanted);
     }
     // The blob may have been compacted meanwhile.
-    joined.zone().catch_up(ReadSet::Anything)?;
+    joined.zone().try_read_barrier(ReadSet::Anything)?;
     Ok(wanted.within(&census::live_ranges(&**joined.zone(), copies.blob)?))
 }
 

@@ -116,7 +116,7 @@ impl JoinedZone {
     /// Waits until the members of a recovered zone have elected a leader.
     pub fn wait_for_leader(&self) -> Result<()> {
         let until = Instant::now() + ELECTION_TIMEOUT;
-        while self.zone().be_current(ReadSet::Anything).is_err() {
+        while self.zone().read_barrier(ReadSet::Anything).is_err() {
             if Instant::now() >= until {
                 return Err(Error::Unavailable(
                     "the remaining members have no leader yet: check that all are up; the recovery continues".into(),

@@ -71,7 +71,7 @@ pub fn plan_departure(joined: &JoinedZone, last_copies: LastCopies) -> Result<De
         return Ok(Departure::Leaving);
     }
     // A member that has just started may not know of new content, nor that old content was adopted.
-    joined.zone().catch_up(ReadSet::Anything)?;
+    joined.zone().try_read_barrier(ReadSet::Anything)?;
     let mut writers = Vec::new();
     let found = census::take(joined, 3, &mut |holders, copies| {
         let writer = copies.blob.origin().0;

@@ -55,7 +55,7 @@ fn announce(joined: &JoinedZone) -> Result<()> {
     if zone.replica().announcements().of(joined.member()) != Some(COMMAND_VERSION) {
         zone.proposals.announce(&[])?;
     }
-    zone.be_current(ReadSet::Anything)?;
+    zone.read_barrier(ReadSet::Anything)?;
     incarnation::record(joined)?;
     // A switch to the strong mode would wait for it in vain.
     joined.zone().release_inherited_delegation()

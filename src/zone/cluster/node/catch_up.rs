@@ -83,7 +83,7 @@ pub(super) fn wait(joined: &JoinedZone, reached_within: Duration) -> Result<(), 
         if joined.has_vote() {
             let wanted = *voted_at.get_or_insert(position.logged);
             // The read barrier would wait too, but report nothing meanwhile.
-            if position.applied >= wanted.min(position.logged) && zone.be_current(ReadSet::Anything).is_ok() {
+            if position.applied >= wanted.min(position.logged) && zone.read_barrier(ReadSet::Anything).is_ok() {
                 return Ok(());
             }
         }

@@ -280,7 +280,7 @@ pub(super) fn query(
         return Err(rpc::RpcError::Denied("a witness has none of the zone's files".into()));
     }
     let replica = joined.zone().replica();
-    joined.zone().be_current(ReadSet::Anything).map_err(|error| refused(&error))?;
+    joined.zone().read_barrier(ReadSet::Anything).map_err(|error| refused(&error))?;
     if at_least > 0 && !replica.wait_applied(at_least - 1, CATCH_UP_TIMEOUT) {
         return Err(rpc::RpcError::Unavailable("this member is behind".into()));
     }

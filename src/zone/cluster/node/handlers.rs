@@ -420,7 +420,7 @@ impl ZoneNode {
         }
         let zone = joined.zone();
         // A member that has just been removed may not have heard of it.
-        zone.be_current(ReadSet::Anything).map_err(|error| {
+        zone.read_barrier(ReadSet::Anything).map_err(|error| {
             rpc::RpcError::Unavailable(format!(
                 "the member that made the invitation cannot verify it ({error}): try again, or ask another member for one"
             ))

@@ -46,7 +46,7 @@ pub trait Copies: Send + Sync {
     }
 
     /// Whether the zone has been granted access to `span`. Backs
-    /// [`Zone::is_entitled`](nexus_kernel::Zone::is_entitled).
+    /// [`Zone::is_granted`](nexus_kernel::Zone::is_granted).
     fn is_disclosed(&self, span: &Span) -> bool {
         let _ = span;
         true

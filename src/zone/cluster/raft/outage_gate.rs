@@ -37,7 +37,7 @@ impl OutageGate {
         if works_offline || !self.is_out_of_reach() {
             return Ok(());
         }
-        Err(Error::NoMajority("the zone has no quorum, and zone_outage=fail is set: nothing was changed".into()))
+        Err(Error::NoQuorum("the zone has no quorum, and zone_outage=fail is set: nothing was changed".into()))
     }
 
     /// Only a probe that began during this call counts, since a member may have returned a moment ago.

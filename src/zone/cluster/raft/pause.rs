@@ -43,7 +43,7 @@ impl Pause {
     /// Pauses a zone. On return, all earlier changes are applied on this node. `token` must be unique to this pause.
     /// Fails with [`Error::Busy`] if the zone is already paused.
     pub fn begin(zone: &Arc<RaftZone>, token: [u8; 16]) -> Result<Pause> {
-        zone.be_current(ReadSet::Anything)?;
+        zone.read_barrier(ReadSet::Anything)?;
         // Buffered writes belong to the directory being shared.
         zone.sync()?;
         let shared =

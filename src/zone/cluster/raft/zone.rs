@@ -423,7 +423,7 @@ impl Zone for RaftZone {
         self.delegate.read(read)
     }
 
-    fn read_written(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+    fn read_buffered(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.behind.read(|read| self.delegate.read(read), read)
     }
 
@@ -466,15 +466,15 @@ impl Zone for RaftZone {
         }))
     }
 
-    fn behind(&self) -> Option<&dyn WriteBehind> {
+    fn write_behind(&self) -> Option<&dyn WriteBehind> {
         Some(&self.on_close)
     }
 
-    fn settle(&self) -> Result<()> {
+    fn gc_barrier(&self) -> Result<()> {
         Ok(())
     }
 
-    fn catch_up(&self, interest: ReadSet<'_>) -> Result<bool> {
+    fn try_read_barrier(&self, interest: ReadSet<'_>) -> Result<bool> {
         Ok(self.try_barrier(interest)? != Passage::NotNeeded)
     }
 
@@ -500,7 +500,7 @@ impl Zone for RaftZone {
         if has_gone { Err(Error::Stale) } else { Ok(()) }
     }
 
-    fn be_current(&self, interest: ReadSet<'_>) -> Result<()> {
+    fn read_barrier(&self, interest: ReadSet<'_>) -> Result<()> {
         if self.delegate.knows(interest) {
             return Ok(());
         }
@@ -527,7 +527,7 @@ impl Zone for RaftZone {
         self.unfinished.undecided.keep(pin);
     }
 
-    fn is_entitled(&self, blob: BlobId, offset: u64, len: u64) -> bool {
+    fn is_granted(&self, blob: BlobId, offset: u64, len: u64) -> bool {
         self.proposals.copies().is_disclosed(&Span { blob, offset, len })
     }
 

@@ -123,7 +123,7 @@ impl BlobGrants {
         let mut all = BlobRanges::new();
         pages(zone, Table::Extent, 0, u64::MAX, &mut |_, value| {
             let Extent { blob, blob_offset, len } = model::decode("extent", value)?;
-            if blob.is_some() && blob.origin().0 == self.writer && parent.is_entitled(blob, blob_offset, len) {
+            if blob.is_some() && blob.origin().0 == self.writer && parent.is_granted(blob, blob_offset, len) {
                 all.entry(blob).or_default().add(blob_offset, blob_offset.saturating_add(len));
             }
             Ok(ControlFlow::Continue(()))

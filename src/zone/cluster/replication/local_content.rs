@@ -109,7 +109,7 @@ impl LocalContent {
         let hidden = Ranges::from_bounds(self.grants.hidden(blob, &range).ok_or(Error::NotFound)?);
         check_gaps(&hidden, &range, gaps)?;
         let mut bytes = vec![0; (range.end - range.start) as usize];
-        match self.content.read_to_copy(blob, range.start, &mut bytes) {
+        match self.content.read_verified(blob, range.start, &mut bytes) {
             // As in the inventory, damaged bytes are absent. After any other error, the caller gives up on this node.
             Err(Error::Corrupt(_)) => return Err(Error::NotFound),
             read => read?,

@@ -59,7 +59,7 @@ fn due(joined: &JoinedZone, content: &dyn ContentStore, writer: u32) -> Result<V
     let stale = published.iter().filter(|blob| leads && !blobs.contains_key(blob));
     let stale = stale.map(|blob| Ok(Command::SetSys { key: BlobLocator::key(*blob), value: None }));
     let unpublished = blobs.keys().filter(|blob| blob.origin().0 == writer && !published.contains(blob));
-    let fresh = unpublished.filter_map(|blob| Some((*blob, content.receipt(*blob)?))).map(|(blob, receipt)| {
+    let fresh = unpublished.filter_map(|blob| Some((*blob, content.locator(*blob)?))).map(|(blob, receipt)| {
         Ok(Command::SetSys { key: BlobLocator::key(blob), value: Some(model::encode(&receipt)?.to_vec()) })
     });
     fresh.chain(stale).take(MAX_COMMANDS).collect()

@@ -209,7 +209,7 @@ impl Cleaner {
         never_seen.retain(|(_, touched)| touched.unwrap_or(self.began).elapsed() >= GRACE_PERIOD);
         if !never_seen.is_empty() {
             // This node may not yet have seen that a blob was created.
-            joined.zone().be_current(ReadSet::Anything)?;
+            joined.zone().read_barrier(ReadSet::Anything)?;
         }
         for (blob, touched) in never_seen {
             if committed_blob(joined, blob)?.is_none() {
@@ -241,7 +241,7 @@ impl Cleaner {
         }
         if let Some((_, arrived)) = self.arrived.take() {
             // Without a quorum, commands stay in flight.
-            joined.zone().be_current(ReadSet::Anything)?;
+            joined.zone().read_barrier(ReadSet::Anything)?;
             for (blob, settled) in arrived {
                 let dropped = shrink(joined, blob, &settled)?;
                 self.presumed_dead.entry(blob).or_default().add_all(&dropped);

@@ -277,7 +277,7 @@ impl Copies for Replicator {
         let mut parts = Vec::new();
         for span in spans {
             let mut buf = vec![0; span.len as usize];
-            content.read_to_copy(span.blob, span.offset, &mut buf)?;
+            content.read_verified(span.blob, span.offset, &mut buf)?;
             parts.push(InlinePart::new(span.blob, span.offset, buf.into()));
         }
         InlineContent { holders, parts }.encode().map(Some)
@@ -372,7 +372,7 @@ impl Shared {
     /// Stores `spans` durably on one member. `timeout` applies to each message.
     async fn send(&self, client: &PeerClient, spans: &[Span], timeout: Duration) -> std::result::Result<(), Failure> {
         let _busy = (bytes(spans) >= SMALL_WRITE).then(|| self.distances.large_transfer());
-        let read = |span: &Span, buf: &mut [u8]| self.parts.content.read_to_copy(span.blob, span.offset, buf);
+        let read = |span: &Span, buf: &mut [u8]| self.parts.content.read_verified(span.blob, span.offset, buf);
         let lane = if bytes(spans) < URGENT_WRITE { Lane::Control } else { Lane::Content };
         let keep = |parts: Vec<Part>| async move {
             let blobs: BTreeSet<BlobId> = parts.iter().map(|part| part.blob).collect();
@@ -438,7 +438,7 @@ impl Shared {
             }
             if Instant::now() >= until {
                 let why = failure.unwrap_or_default();
-                return Err(Error::NoMajority(format!(
+                return Err(Error::NoQuorum(format!(
                     "cannot replicate the write to any other member of the zone ({why})"
                 )));
             }

@@ -44,7 +44,7 @@ pub fn stream(
         return Err(RpcError::NotFound("the zone has no such blob".into()));
     }
     let is_own = blob.origin().0 == joined.writer();
-    if is_own && range.at_hand && !joined.content().is_at_hand(blob, range.offset..end) {
+    if is_own && range.at_hand && !joined.content().is_cached(blob, range.offset..end) {
         return Err(RpcError::NotFound("the data is only in the object store".into()));
     }
     let chunks = stream::iter((range.offset..end).step_by(BlobLocator::CHUNK as usize)).map(move |start| {

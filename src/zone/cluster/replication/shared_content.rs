@@ -163,7 +163,7 @@ impl SharedContent {
                 }
                 for offset in (start..end).step_by(CHUNK as usize) {
                     let mut bytes = vec![0; CHUNK.min(end - offset) as usize];
-                    self.read_to_copy(blob, offset, &mut bytes)?;
+                    self.read_verified(blob, offset, &mut bytes)?;
                     node.replica_store.put(zone, &[Part { blob, offset, bytes: bytes.into() }], &[])?;
                 }
             }
@@ -222,7 +222,7 @@ impl SharedContent {
         }
         for (start, end) in bounds.iter().zip(bounds.iter().skip(1)) {
             let part = buf.get_mut(indexes(&(*start..*end), offset)).ok_or(Error::Invalid)?;
-            if self.local.read_to_copy(blob, *start, part).is_err() && !self.read_copy(blob, *start, part) {
+            if self.local.read_verified(blob, *start, part).is_err() && !self.read_copy(blob, *start, part) {
                 return Err(error);
             }
         }
@@ -268,7 +268,7 @@ impl SharedContent {
             let zone = joined.zone();
             if find_blob(&**zone, blob)?.is_some() {
                 // The others delete their copies without waiting for this member to learn of the upload.
-                zone.catch_up(ReadSet::Anything)?;
+                zone.try_read_barrier(ReadSet::Anything)?;
             }
             let forwards = history::read(&**zone, |state| Forwards::read(state, blob, &|_| Ok(true)))?;
             let parts = forwards.follow(offset, buf.len() as u64);
@@ -435,23 +435,23 @@ impl ContentSync for SharedContent {
         self.local.sync()
     }
 
-    fn sync_behind(&self) -> Result<()> {
-        self.local.sync_behind()
+    fn background_sync(&self) -> Result<()> {
+        self.local.background_sync()
     }
 
-    fn is_leaving(&self) -> bool {
-        self.local.is_leaving()
+    fn is_uploading(&self) -> bool {
+        self.local.is_uploading()
     }
 
     fn verify(&self, piece: &BlobSlice) -> Result<bool> {
         self.local.verify(piece)
     }
 
-    fn doubt(&self, piece: &BlobSlice) -> Result<()> {
-        self.local.doubt(piece)
+    fn verify_recovered(&self, piece: &BlobSlice) -> Result<()> {
+        self.local.verify_recovered(piece)
     }
 
-    fn published(&self, piece: Option<&BlobSlice>) {
+    fn invalidate(&self, piece: Option<&BlobSlice>) {
         match piece {
             None => {
                 *self.cache.lock() = ChunkCache::default();
@@ -465,12 +465,12 @@ impl ContentSync for SharedContent {
         }
     }
 
-    fn images(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
-        self.local.images(limits, keep)
+    fn journal(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
+        self.local.journal(limits, keep)
     }
 
-    fn restore(&self, image: JournaledData<'_>) -> Result<()> {
-        self.local.restore(image)
+    fn replay(&self, image: JournaledData<'_>) -> Result<()> {
+        self.local.replay(image)
     }
 }
 
@@ -492,9 +492,9 @@ impl ContentStore for SharedContent {
         }
     }
 
-    fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+    fn read_verified(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         match blob.origin().0 == self.writer {
-            true => self.or_copy(self.local.read_to_copy(blob, offset, buf), blob, offset, buf),
+            true => self.or_copy(self.local.read_verified(blob, offset, buf), blob, offset, buf),
             false => self.read_foreign(blob, offset, buf),
         }
     }
@@ -511,8 +511,8 @@ impl ContentStore for SharedContent {
         self.local.fsync_uploads(placement)
     }
 
-    fn is_only_here(&self, blob: BlobId) -> bool {
-        self.local.is_only_here(blob)
+    fn is_pending_upload(&self, blob: BlobId) -> bool {
+        self.local.is_pending_upload(blob)
     }
 
     fn pending_uploads(&self) -> Option<Vec<BlobId>> {
@@ -527,18 +527,18 @@ impl ContentStore for SharedContent {
         self.local.has_store(store)
     }
 
-    fn is_fetched(&self, blob: BlobId) -> bool {
+    fn is_remote(&self, blob: BlobId) -> bool {
         match blob.origin().0 == self.writer {
-            true => self.local.is_fetched(blob),
+            true => self.local.is_remote(blob),
             false => self.node.get().and_then(Weak::upgrade).is_some_and(|node| !node.replica_store.knows(blob)),
         }
     }
 
-    fn is_at_hand(&self, blob: BlobId, range: Range<u64>) -> bool {
+    fn is_cached(&self, blob: BlobId, range: Range<u64>) -> bool {
         if blob.origin().0 == self.writer {
-            return self.local.is_at_hand(blob, range);
+            return self.local.is_cached(blob, range);
         }
-        if !self.is_fetched(blob) {
+        if !self.is_remote(blob) {
             return true;
         }
         if blob.is_zone_object() {
@@ -547,31 +547,31 @@ impl ContentStore for SharedContent {
         self.is_requested(blob, &range)
     }
 
-    fn want(&self, blob: BlobId, range: Range<u64>) -> bool {
+    fn prefetch(&self, blob: BlobId, range: Range<u64>) -> bool {
         if blob.is_zone_object() {
             return self.objects().is_none_or(|objects| objects.prefetch(blob, range));
         }
         match blob.origin().0 == self.writer {
-            true => self.local.want(blob, range),
+            true => self.local.prefetch(blob, range),
             false => {
                 self.node.get().and_then(Weak::upgrade).is_none_or(|node| self.prefetch_remote(&node, blob, range))
             }
         }
     }
 
-    fn depth(&self, blob: BlobId) -> u64 {
+    fn prefetch_window(&self, blob: BlobId) -> u64 {
         if blob.is_zone_object() {
             return self.objects().map_or(0, |objects| objects.prefetch_window());
         }
-        if blob.origin().0 == self.writer { self.local.depth(blob) } else { 0 }
+        if blob.origin().0 == self.writer { self.local.prefetch_window(blob) } else { 0 }
     }
 
     fn closed(&self, ino: Ino) {
         self.local.closed(ino);
     }
 
-    fn scattered(&self, ino: Ino, range: Range<u64>) {
-        self.local.scattered(ino, range);
+    fn note_fragmented(&self, ino: Ino, range: Range<u64>) {
+        self.local.note_fragmented(ino, range);
     }
 
     fn check_space(&self, len: u64) -> Result<()> {

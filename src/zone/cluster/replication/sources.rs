@@ -306,5 +306,5 @@ pub fn bucket_of(joined: &JoinedZone, blob: BlobId) -> Result<Option<(Arc<dyn Ob
     let mut locator: Option<BlobLocator> = None;
     joined.zone().read(&mut |state| read(state, &BlobLocator::key(blob)).map(|found| locator = found))?;
     let Some(locator) = locator else { return Ok(None) };
-    Ok(joined.content().store_at(&locator.address).map(|store| (store, locator)))
+    Ok(joined.content().peer_store(&locator.address).map(|store| (store, locator)))
 }

@@ -292,7 +292,7 @@ impl Wal {
             self.image_bytes.fetch_add(image.bytes.len() as u64, Ordering::Relaxed);
             writer.append_image(&self.pool, image, durable)
         };
-        match self.content.images(limits, keep) {
+        match self.content.journal(limits, keep) {
             Err(Error::NoSpace | Error::QuotaExceeded) => Ok(false),
             other => other,
         }
@@ -305,14 +305,14 @@ impl Wal {
             State::Writing(writer) if writer.unsettled_bytes() > 0 || lsn > self.durable() => writer.images(),
             _ => return self.check(),
         };
-        self.settle(images, |content| content.sync_behind())?;
-        self.sync_by(lsn, |content| content.sync_behind())
+        self.settle(images, |content| content.background_sync())?;
+        self.sync_by(lsn, |content| content.background_sync())
     }
 
     /// Whether a background sync may be postponed, because the content that it would write to this disk is being
     /// uploaded.
     pub fn may_wait(&self) -> bool {
-        self.content.is_leaving()
+        self.content.is_uploading()
     }
 
     /// Syncs content in place, so that the WAL no longer needs these images.

@@ -64,7 +64,7 @@ impl ObjectStore for Remote {
             Ok(Bytes::from(all).slice(skip..))
         })
     }
-    fn grain(&self) -> u64 {
+    fn block_size(&self) -> u64 {
         if self.is_fine { 4096 } else { FRAME }
     }
     fn head<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<BlobInfo>> {
@@ -143,7 +143,7 @@ fn a_cache_file_that_a_power_loss_has_cut_off_is_replaced() {
     let content = put(&*remote, 7, 3 * FRAME);
     std::fs::write(dir.path().join(format!("{:016x}", 7)), &content[..FRAME as usize]).unwrap();
     let store = CachedStore::open(remote, dir.path(), PLENTY).unwrap();
-    store.want(BlobId(7), 3 * FRAME, 0..FRAME);
+    store.prefetch(BlobId(7), 3 * FRAME, 0..FRAME);
     assert_eq!(get(&store, 7, 0..3 * FRAME).unwrap(), content);
 }
 
@@ -157,7 +157,7 @@ fn invalidated_data_is_fetched_again() {
     let path = dir.path().join(format!("{:016x}", 7));
     OpenOptions::new().write(true).open(&path).unwrap().write_all_at(b"rubbish", FRAME + 3).unwrap();
     assert_ne!(get(&store, 7, 0..3 * FRAME).unwrap(), content);
-    store.distrust(BlobId(7), FRAME..2 * FRAME);
+    store.invalidate(BlobId(7), FRAME..2 * FRAME);
     assert_eq!(get(&store, 7, 0..3 * FRAME).unwrap(), content);
 }
 
@@ -341,7 +341,7 @@ fn with_small_blocks_an_isolated_read_fetches_only_its_pages() {
     // The end of the blob, which is shorter than a page.
     assert_eq!(fetched(&store, 20 * FRAME + 10, 50), (1, 100));
     settle(&store);
-    store.distrust(BlobId(7), 5 * FRAME + 4096..5 * FRAME + 8192);
+    store.invalidate(BlobId(7), 5 * FRAME + 4096..5 * FRAME + 8192);
     assert_eq!(store.cached(BlobId(7), 5 * FRAME..6 * FRAME), FRAME - 4096);
     assert_eq!(fetched(&store, 5 * FRAME, FRAME).0, 1);
     assert_eq!(store.evict(BlobId(7)), 2 * FRAME + 2 * 4096 + 100);
@@ -403,7 +403,7 @@ fn unread_data_is_eventually_dropped_from_memory() {
     let (dir, remote) = (tempfile::tempdir().unwrap(), Arc::new(Remote::default()));
     put(&*remote, 7, 64 * FRAME);
     let store = CachedStore::open(remote, dir.path(), PLENTY).unwrap();
-    assert!(store.want(BlobId(7), 64 * FRAME, 0..64 * FRAME));
+    assert!(store.prefetch(BlobId(7), 64 * FRAME, 0..64 * FRAME));
     while store.0.state.lock().memory > 0 {
         std::thread::yield_now();
     }

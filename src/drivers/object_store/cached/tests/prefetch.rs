@@ -31,7 +31,7 @@ impl ObjectStore for Counting {
         self.bytes.fetch_add(range.end - range.start, Ordering::SeqCst);
         self.memory.get(id, range)
     }
-    fn get_ahead<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
+    fn get_low_priority<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         if self.held.load(Ordering::SeqCst) {
             self.holding.fetch_add(1, Ordering::SeqCst);
             while self.held.load(Ordering::SeqCst) {
@@ -209,17 +209,17 @@ fn a_prefetch_beyond_the_memory_limit_is_refused() {
 #[test]
 fn explicit_prefetch_runs_up_to_the_memory_limit() {
     let bench = Bench::new(2);
-    assert!(bench.store.want(BlobId(1), TOTAL, 8 << 20..TOTAL - (16 << 20)));
+    assert!(bench.store.prefetch(BlobId(1), TOTAL, 8 << 20..TOTAL - (16 << 20)));
     let (gets, bytes) = bench.settled();
     assert_eq!((gets, bytes), ((16 << 20) / (MAX_REQUEST_FRAMES * FRAME), 16 << 20));
     let is_cached = |range: Range<u64>| bench.store.cached(BlobId(1), range.clone()) == range.end - range.start;
     assert!(is_cached(8 << 20..24 << 20) && !is_cached(0..1 << 20));
     // None of that is fetched again, and data that was read and written to disk frees its memory.
     bench.read(1, 8 << 20..24 << 20);
-    assert!(bench.store.want(BlobId(1), TOTAL, 8 << 20..TOTAL));
+    assert!(bench.store.prefetch(BlobId(1), TOTAL, 8 << 20..TOTAL));
     assert_eq!(bench.settled().1, 32 << 20);
     bench.remote.held.store(true, Ordering::SeqCst);
-    assert!(!bench.store.want(BlobId(2), TOTAL, 0..TOTAL), "exceeds the memory limit");
+    assert!(!bench.store.prefetch(BlobId(2), TOTAL, 0..TOTAL), "exceeds the memory limit");
     assert!(bench.store.0.state.lock().memory <= MIN_WINDOW_BYTES);
     bench.remote.held.store(false, Ordering::SeqCst);
     bench.settled();
@@ -231,8 +231,8 @@ fn explicit_prefetch_runs_up_to_the_memory_limit() {
 fn a_deferred_prefetch_runs_once_memory_is_free() {
     let (bench, chunk) = (Bench::new(2), MAX_REQUEST_FRAMES * FRAME);
     bench.remote.held.store(true, Ordering::SeqCst);
-    assert!(bench.store.want(BlobId(1), TOTAL, 0..MIN_WINDOW_BYTES));
-    let taken = [0, 1, 2].map(|n| bench.store.want(BlobId(2), TOTAL, n * chunk..(n + 1) * chunk));
+    assert!(bench.store.prefetch(BlobId(1), TOTAL, 0..MIN_WINDOW_BYTES));
+    let taken = [0, 1, 2].map(|n| bench.store.prefetch(BlobId(2), TOTAL, n * chunk..(n + 1) * chunk));
     assert_eq!((taken, bench.store.0.state.lock().memory), ([true, true, false], MIN_WINDOW_BYTES));
     bench.remote.held.store(false, Ordering::SeqCst);
     bench.read(1, 0..2 * chunk);

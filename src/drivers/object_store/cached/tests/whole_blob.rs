@@ -138,7 +138,7 @@ fn without_a_disk_cache_no_blob_is_fetched_whole() {
 fn scattered_prefetches_count_as_misses() {
     let bench = Bench::new(1, PLENTY);
     for page in SCATTERED {
-        assert!(bench.store.want(BlobId(1), BLOB_BYTES, page * PAGE..(page + 1) * PAGE));
+        assert!(bench.store.prefetch(BlobId(1), BLOB_BYTES, page * PAGE..(page + 1) * PAGE));
     }
     settle(&bench.store);
     assert!(bench.is_whole(1));
@@ -151,7 +151,7 @@ fn scattered_prefetches_for_a_small_cache_are_exact_and_in_flight_together() {
     let bench = Bench::new(1, CacheLimits { bytes: 10 * PAGE, keep_free: 0 });
     bench.remote.ahead_is_stuck.store(true, Ordering::SeqCst);
     for page in (0..REQUESTS).map(|number| 4 * number) {
-        assert!(bench.store.want(BlobId(1), BLOB_BYTES, page * PAGE..(page + 1) * PAGE));
+        assert!(bench.store.prefetch(BlobId(1), BLOB_BYTES, page * PAGE..(page + 1) * PAGE));
     }
     while bench.remote.stuck.load(Ordering::SeqCst) < 32 {
         std::thread::yield_now();

@@ -101,7 +101,7 @@ fn get_original_bypasses_the_cached_table() {
         let end = object.len() - 1;
         object[end - FOOTER] ^= 1;
         rig.replace(name, object);
-        let read = block_on(store.get_original(id, 0..100));
+        let read = block_on(store.get_uncached(id, 0..100));
         assert!(matches!(read, Err(Error::Corrupt(_))), "{compression:?}: {:?}", read.map(|bytes| bytes.len()));
     }
 }

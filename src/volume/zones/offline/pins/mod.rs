@@ -73,7 +73,7 @@ impl Offline<'_> {
         let zone = joined.served();
         let shown = printable(if path.as_os_str().is_empty() { Path::new("/") } else { path });
         let failed = |error: Error| refused(joined, CodedError::from(error).context(format!("cannot pin \"{shown}\"")));
-        zone.be_current(ReadSet::Anything).map_err(failed)?;
+        zone.read_barrier(ReadSet::Anything).map_err(failed)?;
         find(&*zone, path).and_then(|found| found.ok_or(Error::NotFound)).map_err(failed)?;
         self.change_pins(joined, |pins| pins.insert(as_bytes(path)))?;
         let mut pass = Pass::new(&*zone, &Pins::from([as_bytes(path)]), Task::Fetch).map_err(failed)?;

@@ -35,7 +35,7 @@ pub fn check_chains(store: &ZoneStore, depth: Depth) -> Result<Option<String>> {
     checked.update(&mut findings);
     if findings != history.findings {
         // Another member may have deleted backups whose expiry this one has not heard of.
-        store.zone().be_current(ReadSet::Anything)?;
+        store.zone().read_barrier(ReadSet::Anything)?;
         history::update_findings(store, |findings, _| checked.update(findings))?;
     }
     let problem = findings.describe_newest(newest).filter(|_| findings.is_broken(newest));

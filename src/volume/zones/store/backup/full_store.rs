@@ -24,7 +24,7 @@ pub fn free(store: &ZoneStore, expiry: Expiry) -> Result<u64> {
     if !access::observed(store)?.is_full {
         return Ok(0);
     }
-    store.zone().be_current(ReadSet::Anything)?;
+    store.zone().read_barrier(ReadSet::Anything)?;
     // The volume's backups still cover the zone.
     if store.read(|state| HORIZON.get(state))?.is_none() {
         return Ok(0);

@@ -38,14 +38,14 @@ impl ContentStore for FilledStore {
         Ok(())
     }
 
-    fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+    fn read_verified(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         self.read(blob, offset, buf)?;
         if self.2 { Err(Error::Corrupt("damaged".into())) } else { Ok(()) }
     }
 
     fn closed(&self, _ino: Ino) {}
 
-    fn scattered(&self, _ino: Ino, _range: std::ops::Range<u64>) {}
+    fn note_fragmented(&self, _ino: Ino, _range: std::ops::Range<u64>) {}
 
     fn check_space(&self, _len: u64) -> Result<()> {
         Ok(())
@@ -84,7 +84,7 @@ fn content_damaged_at_its_writer_is_read_from_a_copy() {
         let shared = SharedContent::new(content(writer), writer);
         shared.connect(&nodes[node]);
         let mut bytes = [0; 100];
-        shared.read_to_copy(blob, 0, &mut bytes).unwrap();
+        shared.read_verified(blob, 0, &mut bytes).unwrap();
         assert_eq!(bytes, [9; 100]);
     }
     nodes.iter().for_each(|node| node.close().unwrap());
@@ -173,7 +173,7 @@ fn a_forged_extent_does_not_expose_ungranted_blobs() {
     let shared = SharedContent::new(machines[1].content.clone(), 2);
     shared.connect(&nodes[1]);
     assert!(shared.read(blob, 0, &mut [0; 100]).is_err());
-    assert!(!joined[0].zone().is_entitled(blob, 0, 100), "GC must not copy it either");
+    assert!(!joined[0].zone().is_granted(blob, 0, 100), "GC must not copy it either");
     nodes.iter().for_each(|node| node.close().unwrap());
 }
 

@@ -53,7 +53,7 @@ impl ContentStore for Ones {
 
     fn closed(&self, _ino: Ino) {}
 
-    fn scattered(&self, _ino: Ino, _range: std::ops::Range<u64>) {}
+    fn note_fragmented(&self, _ino: Ino, _range: std::ops::Range<u64>) {}
 
     fn check_space(&self, len: u64) -> Result<()> {
         if self.is_space_short.load(Ordering::Acquire) && len > DISK_BYTES / 16 { Err(Error::NoSpace) } else { Ok(()) }

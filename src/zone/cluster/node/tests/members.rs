@@ -212,7 +212,7 @@ fn closing_a_node_ends_a_request_that_waits_for_a_quorum() {
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| {
             wait_until("the barrier says that the zone is closed", TIMEOUT, || {
-                let result = nexus_kernel::Zone::be_current(&**b.zone(), nexus_kernel::ReadSet::Anything);
+                let result = nexus_kernel::Zone::read_barrier(&**b.zone(), nexus_kernel::ReadSet::Anything);
                 Ok(result.is_err_and(|error| error.to_string().contains("closed")))
             })
         });

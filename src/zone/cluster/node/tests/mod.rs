@@ -162,7 +162,7 @@ fn create(zone: &dyn Zone, name: &str) -> Result<()> {
 }
 
 fn has(zone: &dyn Zone, name: &str) -> bool {
-    zone.catch_up(ReadSet::Anything).unwrap();
+    zone.try_read_barrier(ReadSet::Anything).unwrap();
     zone.lookup(Ino::ROOT, Name::new(name.as_bytes()).unwrap()).unwrap().is_some()
 }
 

@@ -84,7 +84,7 @@ impl Shared {
                 }
                 Err(_) if self.is_shutting_down() => return Err(CutOff),
                 // Like any acknowledged change, these wait for as long as the quorum is away.
-                Err(Error::NoMajority(_)) => {}
+                Err(Error::NoQuorum(_)) => {}
                 Err(_) => conflicts += 1,
             }
             std::thread::sleep(RETRY_DELAY);

@@ -321,7 +321,7 @@ pub(super) fn adopt(branch: &dyn LocalBranch, command: &Command) -> Result<Outco
 }
 
 pub(super) fn offline_error() -> Error {
-    Error::NoMajority("this member of the zone is offline: see `nexus-fuse zone status`".into())
+    Error::NoQuorum("this member of the zone is offline: see `nexus-fuse zone status`".into())
 }
 
 pub(super) fn nested_zones_error() -> Error {

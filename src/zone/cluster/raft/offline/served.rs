@@ -111,7 +111,7 @@ impl Zone for ServedZone {
         }
     }
 
-    fn read_written(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+    fn read_buffered(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.0.behind.read(|read| self.read(read), read)
     }
 
@@ -135,11 +135,11 @@ impl Zone for ServedZone {
         self.0.behind.settle(ino).and_then(|()| self.sync_proposed())
     }
 
-    fn settle(&self) -> Result<()> {
-        self.0.settle()
+    fn gc_barrier(&self) -> Result<()> {
+        self.0.gc_barrier()
     }
 
-    fn catch_up(&self, read_set: ReadSet<'_>) -> Result<bool> {
+    fn try_read_barrier(&self, read_set: ReadSet<'_>) -> Result<bool> {
         let stale_reads = &self.0.replica().stale_reads;
         // Read before the barrier, which does not cover the reads that skip theirs while it runs.
         let skipped = stale_reads.skipped_barriers();
@@ -164,8 +164,8 @@ impl Zone for ServedZone {
         Ok(passage != Passage::NotNeeded)
     }
 
-    fn be_current(&self, read_set: ReadSet<'_>) -> Result<()> {
-        self.while_online((), || self.0.be_current(read_set))
+    fn read_barrier(&self, read_set: ReadSet<'_>) -> Result<()> {
+        self.while_online((), || self.0.read_barrier(read_set))
     }
 
     fn is_renaming(&self, name: Option<(Ino, &[u8])>) -> bool {
@@ -205,8 +205,8 @@ impl Zone for ServedZone {
         Some(self.0.clone())
     }
 
-    fn is_entitled(&self, blob: BlobId, offset: u64, len: u64) -> bool {
-        self.0.is_entitled(blob, offset, len)
+    fn is_granted(&self, blob: BlobId, offset: u64, len: u64) -> bool {
+        self.0.is_granted(blob, offset, len)
     }
 
     fn locks(&self) -> Option<&dyn LockSessions> {
@@ -217,8 +217,8 @@ impl Zone for ServedZone {
         self.0.owners()
     }
 
-    fn behind(&self) -> Option<&dyn WriteBehind> {
-        self.0.behind()
+    fn write_behind(&self) -> Option<&dyn WriteBehind> {
+        self.0.write_behind()
     }
 
     fn checkpoint(&self) -> Result<()> {
@@ -231,7 +231,7 @@ impl Zone for ServedZone {
             || self.0.route.change(|branch| branch.map_or_else(|| self.0.allocate_ino(), |b| b.allocate_ino()));
         match allocate() {
             // The member has gone offline during the call, so the second attempt gets a number from the branch.
-            Err(Error::NoMajority(_)) if self.is_offline() => allocate(),
+            Err(Error::NoQuorum(_)) if self.is_offline() => allocate(),
             allocated => allocated,
         }
     }

@@ -595,12 +595,12 @@ fn creates_lock_file(command: &Command) -> bool {
 
 /// The error for a change that was not proposed, for lack of a quorum.
 pub(crate) fn no_quorum() -> Error {
-    Error::NoMajority("the zone has no quorum: see `nexus-fuse zone status`".into())
+    Error::NoQuorum("the zone has no quorum: see `nexus-fuse zone status`".into())
 }
 
 /// The error for a change whose outcome is unknown.
 pub(crate) fn outcome_unknown(why: &str) -> Error {
-    Error::NoMajority(format!(
+    Error::NoQuorum(format!(
         "no majority of the zone's members confirmed the change in time ({why}); it may still take effect"
     ))
 }

@@ -66,7 +66,7 @@ impl OldText {
 
     /// Copies the text into memory, if it is small and on this node's disk.
     pub fn copy_if_cheap(&mut self, content: &dyn ContentStore) {
-        if self.size > COPY_BYTES || self.blobs().any(|blob| !blob.is_some() || content.is_fetched(blob)) {
+        if self.size > COPY_BYTES || self.blobs().any(|blob| !blob.is_some() || content.is_remote(blob)) {
             return;
         }
         let mut copy = Vec::new();
@@ -170,7 +170,7 @@ impl OldText {
             }
             for skip in (0..extent.len).step_by(COPY_BYTES as usize) {
                 let mut bytes = vec![0; (extent.len - skip).min(COPY_BYTES) as usize];
-                content.read_to_copy(extent.blob, extent.blob_offset + skip, &mut bytes)?;
+                content.read_verified(extent.blob, extent.blob_offset + skip, &mut bytes)?;
                 write(offset + skip, &bytes)?;
             }
         }

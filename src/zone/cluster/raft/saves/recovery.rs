@@ -61,7 +61,7 @@ impl Recovery<'_> {
         }
         let stale_reads = &self.zone.replica().stale_reads;
         if let Some(skipped) = stale_reads.skipped_barriers() {
-            if self.has_quorum() && self.zone.be_current(ReadSet::Anything).is_ok() {
+            if self.has_quorum() && self.zone.read_barrier(ReadSet::Anything).is_ok() {
                 stale_reads.caught_up(skipped, Instant::now());
             }
             has_work = true;
@@ -104,7 +104,7 @@ impl Recovery<'_> {
         }
         // The last command here changes nothing. The floor of its entry makes every member skip those commands,
         // wherever they are delayed.
-        self.zone.be_current(ReadSet::Anything)?;
+        self.zone.read_barrier(ReadSet::Anything)?;
         self.zone.flush()?;
         self.zone.propose(&Command::SetSys { key: SETTLED_KEY.into(), value: None })?;
         Ok(true)
@@ -144,7 +144,7 @@ impl Recovery<'_> {
         let is_of_earlier_process = failed.next_seq == 0;
         // A restarted node shows its last metadata checkpoint until it has caught up.
         if is_of_earlier_process && !self.zone.switch().is_offline() {
-            self.zone.be_current(ReadSet::Anything)?;
+            self.zone.read_barrier(ReadSet::Anything)?;
         }
         Ok(match &failed.cleanup {
             Cleanup::Keep { is_certain: true, .. } => true,
@@ -174,7 +174,7 @@ impl Recovery<'_> {
         if !zone.is_offline() && !self.has_quorum() {
             return Ok(false);
         }
-        zone.be_current(ReadSet::Anything)?;
+        zone.read_barrier(ReadSet::Anything)?;
         let Some(inode) = zone.inode(ino)? else { return Ok(true) };
         let condition = Condition::Unused { ino, ctime: ctime.unwrap_or(inode.btime) };
         let has_name = zone.lookup(parent, Name::new(name)?)?.is_some_and(|(_, entry)| entry.ino == ino);

@@ -69,7 +69,7 @@ pub(super) fn acquire(zone: &RaftZone, name: &str) -> usize {
 }
 
 fn sees(zone: &RaftZone, name: &str) -> bool {
-    zone.catch_up(ReadSet::Anything).unwrap();
+    zone.try_read_barrier(ReadSet::Anything).unwrap();
     has(zone, name)
 }
 
@@ -173,7 +173,7 @@ fn an_inode_leaves_the_scope_only_after_its_changes_have_committed() {
 
     // A create beyond the delegated range requests a new scope, which also takes in the hot file.
     let ino = std::iter::repeat_with(|| holder.allocate_ino().unwrap()).find(|ino| !scope().has(*ino)).unwrap();
-    holder.behind().unwrap().opened(ino, 1);
+    holder.write_behind().unwrap().opened(ino, 1);
     let name = SmallBytes::from(b"new");
     let kind = NewKind::Regular;
     let now = holder.now();
@@ -182,7 +182,7 @@ fn an_inode_leaves_the_scope_only_after_its_changes_have_committed() {
         .unwrap();
     assert!(!scope().has(evicted));
 
-    other.be_current(ReadSet::Inode(evicted)).unwrap();
+    other.read_barrier(ReadSet::Inode(evicted)).unwrap();
     assert_eq!(other.inode(evicted).unwrap().unwrap().size, 10);
     [other, holder, third].iter().for_each(|zone| zone.close().unwrap());
 }
@@ -198,12 +198,12 @@ fn flushed_writes_under_a_delegation_are_visible_to_others() {
         let (pieces, now) = ([piece].into_iter().collect(), b.now());
         let (store, pin) = (StoreId(0), Box::new(()));
         let write = FileWrite { ino, handle: 1, offset: 0, pieces, store, kill_privileges: false, now, pin };
-        let behind = b.behind().unwrap();
+        let behind = b.write_behind().unwrap();
         assert_eq!(behind.write(write).unwrap().size, 5);
         behind.flush(ino, 1).unwrap();
         assert_eq!(b.inode(ino).unwrap().unwrap().size, 5);
         if n % 10 == 0 {
-            c.catch_up(ReadSet::Inode(ino)).unwrap();
+            c.try_read_barrier(ReadSet::Inode(ino)).unwrap();
             assert_eq!(c.inode(ino).unwrap().unwrap().size, 5);
         }
     }
@@ -230,7 +230,7 @@ fn members_hold_delegations_for_separate_directories() {
     let cluster = Cluster::new();
     let [a, b, c] = three(&cluster);
     let dirs = ["of a", "of b"].map(|name| create_in(&a, Ino::ROOT, name, NewKind::Directory).unwrap());
-    c.catch_up(ReadSet::Anything).unwrap();
+    c.try_read_barrier(ReadSet::Anything).unwrap();
     let until = Instant::now() + Duration::from_secs(30);
     let (both, done) = (AtomicBool::new(false), AtomicBool::new(false));
     let counts = std::thread::scope(|scope| {
@@ -264,7 +264,7 @@ fn members_hold_delegations_for_separate_directories() {
     println!("{counts:?} files in each");
     // A reader on another member sees each directory in full.
     for (dir, count) in dirs.into_iter().zip(counts) {
-        c.catch_up(ReadSet::Inode(dir)).unwrap();
+        c.try_read_barrier(ReadSet::Inode(dir)).unwrap();
         assert_eq!(entries(&c, dir), count + count.div_ceil(50));
     }
     // rmdir must fail on a non-empty directory, even if only the holder knows of its entries.

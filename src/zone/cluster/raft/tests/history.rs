@@ -41,7 +41,7 @@ fn a_snapshot_includes_delegated_changes_and_buffered_writes() {
     create(&b, "last").unwrap();
     let (pieces, store, pin) = ([piece(1)].into_iter().collect(), StoreId(0), Box::new(()));
     let buffered = FileWrite { ino, handle: 1, offset: 0, pieces, store, kill_privileges: false, now: c.now(), pin };
-    c.behind().unwrap().write(buffered).unwrap();
+    c.write_behind().unwrap().write(buffered).unwrap();
     let taken = SnapshotZone::open(c.clone(), snapshot(&c, Ino::ROOT, "first").unwrap()).unwrap();
     assert!(taken.lookup(Ino::ROOT, Name::new(b"last").unwrap()).unwrap().is_some());
     assert_eq!(taken.inode(ino).unwrap().unwrap().size, 5);

@@ -340,7 +340,7 @@ fn members_see_each_others_changes_and_agree() {
     create(&c, "from c").unwrap();
     assert_eq!(create(&b, "from c"), Err(Error::Exists), "what was acknowledged is seen by all");
     for zone in [&a, &b, &c] {
-        zone.catch_up(ReadSet::Anything).unwrap();
+        zone.try_read_barrier(ReadSet::Anything).unwrap();
         for name in ["before", "from a", "from b", "from c"] {
             assert!(has(zone, name), "{name}");
         }
@@ -360,7 +360,7 @@ fn late_member_gets_a_snapshot_and_partitioned_leader_is_replaced() {
     let b = cluster.join(&a, 2);
     let c = cluster.join(&a, 3);
     assert!(a.group().status().purged.is_some(), "the log was purged");
-    b.catch_up(ReadSet::Anything).unwrap();
+    b.try_read_barrier(ReadSet::Anything).unwrap();
     assert!(has(&b, "early 0") && has(&b, "early 399"));
     await_convergence(&[&a, &b, &c]);
     cluster.net.cut_of(MemberId(1)).store(true, Ordering::SeqCst);
@@ -374,7 +374,7 @@ fn late_member_gets_a_snapshot_and_partitioned_leader_is_replaced() {
     assert!(!has(&a, "without a 0"));
     cluster.net.cut_of(MemberId(1)).store(false, Ordering::SeqCst);
     create(&a, "back").unwrap();
-    a.catch_up(ReadSet::Anything).unwrap();
+    a.try_read_barrier(ReadSet::Anything).unwrap();
     assert!(has(&a, "without a 99"));
     await_convergence(&[&a, &b, &c]);
     [a, b, c].iter().for_each(|zone| zone.close().unwrap());
@@ -482,7 +482,7 @@ fn a_change_of_attributes_shares_an_entry_with_the_writes_before_it() {
             pin: Box::new(()),
         };
         let before = a.group().status().last.unwrap();
-        zone.behind().unwrap().write(write).unwrap();
+        zone.write_behind().unwrap().write(write).unwrap();
         let mtime = Timestamp { sec: 77, nsec: 7 };
         let change = AttrChange { mtime: Some(mtime), ..AttrChange::default() };
         let outcome = zone.propose(&Command::SetAttr { ino, change, now }).unwrap();
@@ -533,7 +533,7 @@ fn changes_wait_while_a_zone_is_paused_and_none_is_lost() {
         [Ok(()), Err(Error::Stale), Err(Error::Stale)],
         "paths into the shared directory must be looked up again"
     );
-    a.catch_up(ReadSet::Anything).unwrap();
+    a.try_read_barrier(ReadSet::Anything).unwrap();
     assert!(has(&a, "one"));
     // Dropping a pause ends it and invalidates its marker.
     let pause = Pause::begin(&b, [3; 16]).unwrap();

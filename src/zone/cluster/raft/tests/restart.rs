@@ -104,7 +104,7 @@ impl Stopped {
             Ok(holder.release_inherited_delegation().is_ok())
         })
         .unwrap();
-        self.leader.be_current(ReadSet::Anything).unwrap();
+        self.leader.read_barrier(ReadSet::Anything).unwrap();
         let size = self.leader.inode(self.file).unwrap().unwrap().size;
         [&self.leader, &holder, &self.other].iter().for_each(|zone| zone.close().unwrap());
         (size, kept.0.lock().clone())

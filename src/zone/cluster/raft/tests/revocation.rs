@@ -56,7 +56,7 @@ fn revoke(changes: fn(&RaftZone, Ino) -> Vec<Command>, meanwhile: fn(&RaftZone, 
     for command in &changes {
         holder.propose(command).unwrap();
     }
-    other.be_current(ReadSet::Anything).unwrap();
+    other.read_barrier(ReadSet::Anything).unwrap();
     assert_eq!(other.inode(report).unwrap().unwrap().size, 0);
     meanwhile(&other, report);
     cut.store(false, Ordering::SeqCst);
@@ -156,8 +156,8 @@ fn before_the_replay(check: fn(&RaftZone, Ino, &Kept)) {
 #[test]
 fn a_revoked_write_never_hides_another_members_from_a_reader() {
     before_the_replay(|holder, report, _| {
-        let size = holder.be_current(ReadSet::Inode(report)).map(|()| holder.inode(report).unwrap().unwrap().size);
-        assert!(matches!(size, Ok(3) | Err(Error::NoMajority(_) | Error::Unavailable(_))), "{size:?}");
+        let size = holder.read_barrier(ReadSet::Inode(report)).map(|()| holder.inode(report).unwrap().unwrap().size);
+        assert!(matches!(size, Ok(3) | Err(Error::NoQuorum(_) | Error::Unavailable(_))), "{size:?}");
     });
 }
 

@@ -53,7 +53,7 @@ fn a_late_create_is_removed_unless_somebody_has_changed_or_opened_it() {
     let [_, changed, open] = names.map(|name| {
         let ino = create(zone, name).unwrap();
         let step = SaveStep::CreateExclusive { parent: Ino::ROOT, name: name.as_bytes() };
-        ServedZone::new(zone.clone()).run(ino, step, &mut || Err(Error::NoMajority(String::new()))).unwrap_err();
+        ServedZone::new(zone.clone()).run(ino, step, &mut || Err(Error::NoQuorum(String::new()))).unwrap_err();
         ino
     });
     other.propose(&resize(other, changed, 1)).unwrap();
@@ -79,7 +79,7 @@ fn a_change_that_arrives_in_a_raft_snapshot_is_not_overwritten() {
         other.propose(&resize(other, files[0], size)).unwrap();
     }
     for ino in files {
-        served.catch_up(ReadSet::Inode(ino)).unwrap();
+        served.try_read_barrier(ReadSet::Inode(ino)).unwrap();
     }
     assert!(other.group().status().purged.unwrap().index > zone.replica().applied());
     cut.store(false, Ordering::SeqCst);

@@ -14,7 +14,7 @@ impl Shared {
         let before: Vec<Option<Inode>> = rounds.iter().map(|round| self.sink.inode(round.ino).ok().flatten()).collect();
         let mut results = self.propose(rounds);
         for ((round, before), result) in rounds.iter().zip(before).zip(&mut results) {
-            if !matches!(result, Err(Error::NoMajority(_))) || round.layer.is_touch() {
+            if !matches!(result, Err(Error::NoQuorum(_))) || round.layer.is_touch() {
                 continue;
             }
             if self.sink.catch_up(round.ino).is_err() {

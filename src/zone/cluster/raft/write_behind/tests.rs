@@ -572,7 +572,7 @@ fn commands_of(write: &FileWrite) -> Vec<Command> {
 fn a_write_that_timed_out_is_proposed_again_only_if_its_file_is_unchanged() {
     let own = |ino| write(ino, 0, 10, 100, 1);
     let others = |ino| write(ino, 0, 4, 200, 2);
-    let timed_out = Error::NoMajority("timed out".into());
+    let timed_out = Error::NoQuorum("timed out".into());
     // What the zone has applied meanwhile, the number of proposals, and whether the write survives.
     for (has_own, has_others, proposals, survives) in
         [(false, false, 2, true), (true, false, 1, true), (false, true, 1, false), (true, true, 1, false)]

@@ -140,7 +140,7 @@ impl ReplicaStore {
     }
 
     /// Reads data that is about to be copied. [`ReplicaStore::read`] verifies just as much.
-    pub fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
+    pub fn read_verified(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
         self.read(blob, offset, buf)
     }
 

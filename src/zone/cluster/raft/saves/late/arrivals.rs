@@ -278,7 +278,7 @@ impl ServedZone {
     /// Returns the present version under a name, with all its extents.
     pub(super) fn text_at(&self, name: &InodeName) -> Result<Option<OldText>> {
         let mut text = None;
-        self.read_written(&mut |state| {
+        self.read_buffered(&mut |state| {
             text = file_at(state, name)?.map(|ino| OldText::in_state(state, ino)).transpose()?;
             Ok(())
         })?;

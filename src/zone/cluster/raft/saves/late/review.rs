@@ -26,7 +26,7 @@ pub(in crate::cluster::raft::saves) fn review(zone: &Arc<RaftZone>) -> Result<bo
     let holds = &zone.unfinished.holds;
     let mut result = Ok(());
     if !zone.switch().is_offline() {
-        result = replica.lateness.settle(|| zone.be_current(ReadSet::Anything));
+        result = replica.lateness.settle(|| zone.read_barrier(ReadSet::Anything));
     }
 
     let names = replica.marks.uncompared(STEP);
@@ -97,7 +97,7 @@ impl Review<'_> {
         let Some(finished_calls) = held.finished_calls() else { return Ok(()) };
         if held.serial.is_none() {
             // A restarted node shows its last metadata checkpoint until it has caught up.
-            self.served.be_current(ReadSet::Anything)?;
+            self.served.read_barrier(ReadSet::Anything)?;
         }
         // Without a successor, the text waits for one until it expires.
         let Some(new) = self.served.successor(&name, held.record.place.as_ref())? else { return Ok(()) };
