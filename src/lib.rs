@@ -134,14 +134,14 @@ pub mod kernel {
         pub use nexus_kernel::error::Errno;
     }
 
-    /// Attributes, locks and usage.
+    /// Attributes, locks, usage and options.
     pub mod fs {
-        pub use nexus_kernel::fs::{Attr, FsStats, LockFound, LockRequest, Seek, XattrFlags};
+        pub use nexus_kernel::fs::{AtimePolicy, Attr, FsOptions, FsStats, LockFound, LockRequest, Seek, XattrFlags};
     }
 
-    /// The flags that protect a file.
+    /// The record of a file.
     pub mod model {
-        pub use nexus_kernel::model::Protection;
+        pub use nexus_kernel::model::{FileKind, Inode, Protection};
     }
 
     /// Helpers for programs that show names.
@@ -155,7 +155,7 @@ pub mod kernel {
     /// Open files, and the layers that wrap a file system.
     pub mod vfs {
         pub use nexus_kernel::vfs::{
-            Bytes, CacheControl, DirSink, Handle, Layer, OpenFlags, Opened, Position, SetAttr, Stage,
+            Bytes, CacheControl, DirEntry, DirSink, Handle, Layer, OpenFlags, Opened, Position, SetAttr, Stage,
         };
     }
 }
