@@ -12,13 +12,13 @@ use nexus_errors::{CodedResult, ErrorCode, OrCode};
 use nexus_remote::Workspace;
 
 /// The help of `--no-fencing`.
-pub const NO_FENCING_HELP: &str = "Allow a service without conditional writes, such as Backblaze B2. Two machines \
+pub(crate) const NO_FENCING_HELP: &str = "Allow a service without conditional writes, such as Backblaze B2. Two machines \
     that mount or restore the volume at the same time could then overwrite each other's data. Saved with the store; \
     not needed for attached buckets";
 
 /// A volume, given as a positional argument or with `--mount`.
 #[derive(Args, Debug, Clone)]
-pub struct VolumeSelector {
+pub(crate) struct VolumeSelector {
     /// A mount point, data directory or volume name [default: the default volume, else the mount that contains the
     /// current directory, else the only mount]
     pub target: Option<PathBuf>,
@@ -29,24 +29,24 @@ pub struct VolumeSelector {
 
 impl VolumeSelector {
     /// The volume that the user named, if any.
-    pub fn name(&self) -> Option<&Path> {
+    pub(crate) fn name(&self) -> Option<&Path> {
         self.target.as_deref().or(self.mount.as_deref())
     }
 }
 
 /// Replaces the help of the positional argument of [`VolumeSelector`], for a command that defaults to all mounts.
-pub fn all_mounts_by_default(target: Arg) -> Arg {
+pub(crate) fn all_mounts_by_default(target: Arg) -> Arg {
     target.help("A mount point, data directory or volume name, or a path on a mount [default: all Nexus mounts]")
 }
 
 /// Shadows the global `--mount` with a hidden flag, for a command that does not act on a mounted volume.
-pub fn hidden_mount_flag() -> Arg {
+pub(crate) fn hidden_mount_flag() -> Arg {
     Arg::new("mount").long("mount").value_parser(PathBufValueParser::new()).hide(true)
 }
 
 /// The location of a store or bucket.
 #[derive(Args, Debug, Clone)]
-pub struct LocationArgs {
+pub(crate) struct LocationArgs {
     /// Bucket and prefix: s3://BUCKET/PREFIX, gs://... or az://.... A store can also be a directory (file:///PATH) or
     /// memory://
     #[arg(value_parser = parse_url)]
@@ -70,7 +70,7 @@ pub struct LocationArgs {
 
 impl LocationArgs {
     /// The store's own credentials file, with an absolute path.
-    pub fn credentials(&self) -> CodedResult<Option<CredentialsFile>> {
+    pub(crate) fn credentials(&self) -> CodedResult<Option<CredentialsFile>> {
         let Some(file) = &self.credentials_file else { return Ok(None) };
         let file = input::path_from(file, None).or_code(ErrorCode::InvalidInput)?;
         Ok(Some(CredentialsFile { file, profile: self.profile.clone() }))
@@ -84,7 +84,7 @@ fn parse_url(text: &str) -> CodedResult<StoreUrl> {
 
 /// The request and bandwidth limits of a store or bucket.
 #[derive(Args, Debug, Clone)]
-pub struct LimitArgs {
+pub(crate) struct LimitArgs {
     /// Maximum concurrent requests, or none for the default of 96
     #[arg(long, value_name = "COUNT")]
     pub max_requests: Option<Count>,
@@ -98,12 +98,12 @@ pub struct LimitArgs {
 
 impl LimitArgs {
     /// The limits that were given.
-    pub fn change(&self) -> LimitsChange {
+    pub(crate) fn change(&self) -> LimitsChange {
         LimitsChange { max_requests: self.max_requests, upload: self.upload_limit, download: self.download_limit }
     }
 
     /// The limits that were given, in the form of the control protocol.
-    pub fn to_text(&self) -> StoreLimitsText {
+    pub(crate) fn to_text(&self) -> StoreLimitsText {
         StoreLimitsText {
             max_requests: self.max_requests.map(|count| count.to_string()),
             upload: self.upload_limit.map(|rate| rate.to_string()),
@@ -114,7 +114,7 @@ impl LimitArgs {
 
 /// Parses a value that may contain a password. Unlike clap's own parsers, it does not repeat the value in errors.
 #[derive(Clone)]
-pub struct Confidential<T>(pub fn(&str) -> Result<T, String>);
+pub(crate) struct Confidential<T>(pub fn(&str) -> Result<T, String>);
 
 impl<T: Clone + Send + Sync + 'static> TypedValueParser for Confidential<T> {
     type Value = T;
@@ -126,7 +126,7 @@ impl<T: Clone + Send + Sync + 'static> TypedValueParser for Confidential<T> {
 
 /// Selects a branch or snapshot in place of the live files.
 #[derive(clap::Args, Debug, Clone, Default)]
-pub struct WorkspaceFlags {
+pub(crate) struct WorkspaceFlags {
     /// Work in this branch, at whose top paths then start. A branch's token needs no flag
     #[arg(long, value_name = "NAME")]
     branch: Option<String>,
@@ -136,7 +136,7 @@ pub struct WorkspaceFlags {
 }
 
 impl WorkspaceFlags {
-    pub fn get(&self) -> Option<Workspace> {
+    pub(crate) fn get(&self) -> Option<Workspace> {
         self.branch.clone().map(Workspace::Branch).or(self.snapshot.clone().map(Workspace::Snapshot))
     }
 }

@@ -10,11 +10,11 @@ use nexus_kernel::util::text::printable;
 use crate::output::duration;
 
 /// The help of `--at`.
-pub const AT_HELP: &str = "Take the newest backup up to this time: a local one such as 14:00 or '2026-01-31 14:00', \
+pub(crate) const AT_HELP: &str = "Take the newest backup up to this time: a local one such as 14:00 or '2026-01-31 14:00', \
     2026-01-31T13:00:00Z, an age such as 2h, or @UNIXSECONDS";
 
 /// Parses a time, or the number of a backup.
-pub fn parse_choice(text: &str) -> CodedResult<BackupChoice> {
+pub(crate) fn parse_choice(text: &str) -> CodedResult<BackupChoice> {
     match input::clean(text).parse() {
         Ok(number) => Ok(BackupChoice::Number(number)),
         Err(_) => parse_time_ms(text).map(BackupChoice::Until),
@@ -22,7 +22,7 @@ pub fn parse_choice(text: &str) -> CodedResult<BackupChoice> {
 }
 
 /// Parses a time or an age into Unix milliseconds. A time without a fraction includes all of its second.
-pub fn parse_time_ms(text: &str) -> CodedResult<i64> {
+pub(crate) fn parse_time_ms(text: &str) -> CodedResult<i64> {
     let text = input::clean(text);
     time_ms(text, jiff::Timestamp::now(), TimeZone::system()).ok_or_else(|| {
         error!(InvalidInput, "invalid time {}", printable(text))
@@ -58,11 +58,11 @@ fn time_ms(text: &str, now: jiff::Timestamp, zone: TimeZone) -> Option<i64> {
 }
 
 /// The help of `--keep-backups`.
-pub const KEEP_HELP: &str = "How long the store keeps earlier backups and their content, such as 12h or 30d; 0 keeps \
+pub(crate) const KEEP_HELP: &str = "How long the store keeps earlier backups and their content, such as 12h or 30d; 0 keeps \
     only the newest. Tiers thin them, as in 2d,daily:90d,monthly:730d";
 
 /// Says for how long backups are kept, given the longest time and any tiers.
-pub fn describe_keep(keep_sec: u64, tiers: &[KeepTier]) -> String {
+pub(crate) fn describe_keep(keep_sec: u64, tiers: &[KeepTier]) -> String {
     let describe = |tier: &KeepTier| match tier.every_seconds {
         0 => format!("all for {}", duration(tier.keep_seconds)),
         every => format!("one every {} for {}", duration(every), duration(tier.keep_seconds)),

@@ -12,11 +12,11 @@ use nexus_run::rules::{self, Variable};
 use nexus_run::script::script;
 use nexus_services::api::{CommandSpec, RawPath, RightsSpec, Scope};
 
-pub use nexus_control::format::command_line;
+pub(crate) use nexus_control::format::command_line;
 
 /// The flags that give a command its rights.
 #[derive(Args, Debug, Clone, Default)]
-pub struct RightsArgs {
+pub(crate) struct RightsArgs {
     /// Act as this agent, which is registered if it is unknown [default: you]
     #[arg(long, value_name = "NAME", value_parser = agent_name)]
     pub agent: Option<String>,
@@ -40,7 +40,7 @@ pub struct RightsArgs {
 
 impl RightsArgs {
     /// Resolves the paths. The current directory counts if it is on a Nexus mount.
-    pub fn spec(&self) -> CodedResult<RightsSpec> {
+    pub(crate) fn spec(&self) -> CodedResult<RightsSpec> {
         let resolve = |paths: &[PathBuf]| paths.iter().map(|path| absolute(path)).collect::<Result<Vec<_>, _>>();
         let (hide, read_only) = (self.hide.clone(), self.read_only.clone());
         let (read, write) = (resolve(&self.read)?, resolve(&self.write)?);
@@ -55,7 +55,7 @@ impl RightsArgs {
 
 /// The flag that gives a command its variables.
 #[derive(Args, Debug, Clone, Default)]
-pub struct EnvArgs {
+pub(crate) struct EnvArgs {
     /// Set this environment variable, or pass its current value on. It is stored unencrypted. Can be repeated
     #[arg(long, value_name = "NAME[=VALUE]")]
     env: Vec<Variable>,
@@ -63,7 +63,7 @@ pub struct EnvArgs {
 
 impl EnvArgs {
     /// Returns a command with these variables and the caller's `PATH`, and with its script, if it has one.
-    pub fn command(&self, argv: &[OsString]) -> CodedResult<CommandSpec> {
+    pub(crate) fn command(&self, argv: &[OsString]) -> CodedResult<CommandSpec> {
         let path = Variable { name: "PATH".into(), value: None };
         let value = |Variable { name, value }: &Variable| {
             Some((name.clone(), value.clone().or_else(|| std::env::var(name).ok())?))

@@ -18,7 +18,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The server that the command is for, or else the daemon of the volume `mount` or of the nearest one. An admin of a
 /// local daemon may act as another `principal`.
-pub fn of_principal(mount: Option<&Path>, principal: Option<&str>) -> CodedResult<Endpoint> {
+pub(crate) fn of_principal(mount: Option<&Path>, principal: Option<&str>) -> CodedResult<Endpoint> {
     match (has_server(), principal) {
         (true, Some(_)) => {
             Err(error!(InvalidInput, "on a server, the token says who you are").hint("use a token of that principal"))
@@ -29,7 +29,7 @@ pub fn of_principal(mount: Option<&Path>, principal: Option<&str>) -> CodedResul
 }
 
 /// Like [`endpoint`], but for the holder of `token`. The process's own token and user id count for nothing.
-pub fn of_token(mount: Option<&Path>, token: &str) -> CodedResult<Endpoint> {
+pub(crate) fn of_token(mount: Option<&Path>, token: &str) -> CodedResult<Endpoint> {
     let token = Token::presented(token)?;
     if has_server() { server_flags().endpoint_with(&token) } else { local(mount, None, Some(token)) }
 }

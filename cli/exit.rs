@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use nexus_errors::CodedResult;
 
 /// The exit status that shells report for a program killed by SIGPIPE.
-pub const BROKEN_PIPE: i32 = 128 + 13;
+pub(crate) const BROKEN_PIPE: i32 = 128 + 13;
 
 /// A command's exit status, or why it failed.
-pub type CommandResult = CodedResult<ExitCode>;
+pub(crate) type CommandResult = CodedResult<ExitCode>;

@@ -7,10 +7,10 @@ use clap::builder::Styles;
 use rustix::termios::tcgetwinsize;
 
 /// Headings, each with the names of its subcommands.
-pub type Groups = &'static [(&'static str, &'static [&'static str])];
+pub(crate) type Groups = &'static [(&'static str, &'static [&'static str])];
 
 /// Makes a command's help list the subcommands of `groups`, and no others.
-pub fn grouped(parent: Command, groups: Groups, columns: usize) -> Command {
+pub(crate) fn grouped(parent: Command, groups: Groups, columns: usize) -> Command {
     let width = groups.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or(0);
     let styles = Styles::default();
     let (header, literal) = (styles.get_header(), styles.get_literal());
@@ -27,7 +27,7 @@ pub fn grouped(parent: Command, groups: Groups, columns: usize) -> Command {
 }
 
 /// Makes a command's help list only `flags`, in that order.
-pub fn shortened(command: Command, flags: &[&str]) -> Command {
+pub(crate) fn shortened(command: Command, flags: &[&str]) -> Command {
     command.mut_args(|arg| match flags.iter().position(|flag| arg.get_long() == Some(flag)) {
         Some(position) => arg.help_heading(None).display_order(position),
         None if arg.is_positional() => arg,
@@ -36,7 +36,7 @@ pub fn shortened(command: Command, flags: &[&str]) -> Command {
 }
 
 /// The width that clap would choose.
-pub fn columns() -> usize {
+pub(crate) fn columns() -> usize {
     let sizes = [tcgetwinsize(std::io::stdout()), tcgetwinsize(std::io::stderr()), tcgetwinsize(std::io::stdin())];
     let of_terminal = sizes.into_iter().flatten().map(|size| usize::from(size.ws_col)).find(|columns| *columns > 0);
     of_terminal.or_else(|| std::env::var("COLUMNS").ok()?.parse().ok()).unwrap_or(100)
@@ -56,7 +56,7 @@ fn hanging(text: &str, indent: usize, columns: usize) -> String {
 
 /// Joins the lines of each paragraph that follows the options, in all subcommands too. clap breaks each line of the source
 /// by itself, which would leave the last words of a long one on a line of their own.
-pub fn reflowed(mut command: Command) -> Command {
+pub(crate) fn reflowed(mut command: Command) -> Command {
     if let Some(text) = command.get_after_help().map(ToString::to_string) {
         command = command.after_help(join_lines(&text));
     }

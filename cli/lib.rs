@@ -40,8 +40,6 @@ use crate::exit::{BROKEN_PIPE, CommandResult};
 use crate::mount_helper::{MountCall, UmountCall};
 use crate::output::PROGRAM;
 
-pub use commands::mount::MountArgs;
-
 /// The exit status of a mount helper that failed, as mount(8) documents it.
 const MOUNT_FAILED: u8 = 32;
 /// The exit status of a mount helper that was called incorrectly, as mount(8) documents it.

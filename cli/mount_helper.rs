@@ -11,7 +11,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// The arguments of the mount helper.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct MountCall {
+pub(crate) struct MountCall {
     /// Volume, by name or path.
     pub name: PathBuf,
     /// Mount point.
@@ -30,7 +30,7 @@ pub struct MountCall {
 
 /// The arguments of the umount helper.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct UmountCall {
+pub(crate) struct UmountCall {
     /// Mount point.
     pub target: PathBuf,
     /// Detach now.
@@ -53,7 +53,7 @@ struct Parsed {
 
 impl MountCall {
     /// Parses the arguments after the program's name.
-    pub fn parse(args: impl Iterator<Item = OsString>) -> CodedResult<MountCall> {
+    pub(crate) fn parse(args: impl Iterator<Item = OsString>) -> CodedResult<MountCall> {
         const USAGE: &str = "usage: mount.fuse.nexus NAME DIR [-sfnv] [-o OPTIONS]";
         let parsed = parse(args, "sfnvr", "otN").map_err(|error| error.reword(|error| format!("{error}; {USAGE}")))?;
         let [name, target] = <[OsString; 2]>::try_from(parsed.words).map_err(|_| error!(InvalidInput, "{USAGE}"))?;
@@ -76,7 +76,7 @@ impl MountCall {
 
 impl UmountCall {
     /// Parses the arguments after the program's name.
-    pub fn parse(args: impl Iterator<Item = OsString>) -> CodedResult<UmountCall> {
+    pub(crate) fn parse(args: impl Iterator<Item = OsString>) -> CodedResult<UmountCall> {
         const USAGE: &str = "usage: umount.fuse.nexus DIR [-flnrv]";
         let parsed = parse(args, "flnrv", "tN").map_err(|error| error.reword(|error| format!("{error}; {USAGE}")))?;
         let [target] = <[OsString; 1]>::try_from(parsed.words).map_err(|_| error!(InvalidInput, "{USAGE}"))?;
@@ -92,7 +92,7 @@ impl UmountCall {
 }
 
 /// Moves this process, which must have one thread, into a mount namespace. Later paths resolve in that namespace.
-pub fn enter_namespace(namespace: &Path) -> CodedResult<()> {
+pub(crate) fn enter_namespace(namespace: &Path) -> CodedResult<()> {
     let file = match namespace.to_str().and_then(|text| text.parse::<u32>().ok()) {
         Some(pid) => PathBuf::from(format!("/proc/{pid}/ns/mnt")),
         None => namespace.to_owned(),
@@ -149,7 +149,7 @@ fn parse(args: impl Iterator<Item = OsString>, plain: &str, valued: &str) -> Cod
     Ok(parsed)
 }
 
-pub fn is_in_other_namespace(pid: u32) -> bool {
+pub(crate) fn is_in_other_namespace(pid: u32) -> bool {
     let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
     namespace(&pid.to_string()).is_some_and(|theirs| Some(theirs) != namespace("self"))
 }

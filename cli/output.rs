@@ -17,15 +17,15 @@ use serde::Serialize;
 
 use crate::exit::CommandResult;
 
-pub use nexus_client::notice::{PROGRAM, shell_word, warn};
-pub use nexus_control::format::{count, duration, size};
+pub(crate) use nexus_client::notice::{PROGRAM, shell_word, warn};
+pub(crate) use nexus_control::format::{count, duration, size};
 
 /// Whether standard output still lacks the JSON that `--json` asks for.
 static OWES_JSON: AtomicBool = AtomicBool::new(false);
 
 /// The `--json` flag.
 #[derive(Args, Debug, Clone, Copy)]
-pub struct Format {
+pub(crate) struct Format {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -33,7 +33,7 @@ pub struct Format {
 
 impl Format {
     /// Prints a result: `value` with `--json`, otherwise `lines`.
-    pub fn print(self, lines: &[String], value: &impl Serialize) -> CommandResult {
+    pub(crate) fn print(self, lines: &[String], value: &impl Serialize) -> CommandResult {
         if self.json {
             println!("{}", escape_json(&serde_json::to_string_pretty(value).or_code(ErrorCode::InvalidInput)?));
             OWES_JSON.store(false, Ordering::Relaxed);
@@ -44,12 +44,12 @@ impl Format {
 }
 
 /// Prints a one-line result.
-pub fn print_line(line: &str) -> CommandResult {
+pub(crate) fn print_line(line: &str) -> CommandResult {
     print_lines(&[line.to_owned()])
 }
 
 /// Prints a result of several lines.
-pub fn print_lines(lines: &[String]) -> CommandResult {
+pub(crate) fn print_lines(lines: &[String]) -> CommandResult {
     if !lines.is_empty() {
         println!("{}", escape_lines(lines));
     }
@@ -57,18 +57,18 @@ pub fn print_lines(lines: &[String]) -> CommandResult {
 }
 
 /// Makes a failure print JSON, unless the command has printed its document by then.
-pub fn expect_json() {
+pub(crate) fn expect_json() {
     OWES_JSON.store(true, Ordering::Relaxed);
 }
 
 /// Prints why the command failed: as text on standard error, and with `--json` on standard output too.
-pub fn report(error: &CodedError) {
+pub(crate) fn report(error: &CodedError) {
     warn(&error.to_string());
     print_json_error(error);
 }
 
 /// Prints an error as one line of JSON, if that is expected.
-pub fn print_json_error(error: &CodedError) {
+pub(crate) fn print_json_error(error: &CodedError) {
     if OWES_JSON.swap(false, Ordering::Relaxed) {
         // The exit status tells of the failure even if nobody reads the output.
         let _ = writeln!(std::io::stdout(), "{}", json_error(error));
@@ -81,12 +81,12 @@ fn json_error(error: &CodedError) -> String {
 }
 
 /// The exit status of a check: 0 if it passed, otherwise 1.
-pub fn check_status(passed: bool) -> ExitCode {
+pub(crate) fn check_status(passed: bool) -> ExitCode {
     ExitCode::from(u8::from(!passed))
 }
 
 /// Lays out a borderless table, and returns its lines.
-pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> Vec<String> {
+pub(crate) fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> Vec<String> {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(header);
     table.add_rows(rows.into_iter().map(|row| row.map(|cell| printable(&cell).to_string())));
@@ -97,7 +97,7 @@ pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [
 }
 
 /// Indents a table and puts a blank line above it. A table without rows is left out.
-pub fn section(table: Vec<String>) -> Vec<String> {
+pub(crate) fn section(table: Vec<String>) -> Vec<String> {
     if table.len() < 2 {
         return Vec::new();
     }
@@ -105,7 +105,7 @@ pub fn section(table: Vec<String>) -> Vec<String> {
 }
 
 /// An indented `label: value` line, aligned with others of its kind.
-pub fn field(label: &str, value: impl std::fmt::Display) -> String {
+pub(crate) fn field(label: &str, value: impl std::fmt::Display) -> String {
     format!("  {:<12} {value}", format!("{label}:"))
 }
 
@@ -114,13 +114,13 @@ fn escape_lines(lines: &[String]) -> String {
 }
 
 /// Escapes the control characters that JSON allows raw in strings. The values stay the same.
-pub fn escape_json(json: &str) -> String {
+pub(crate) fn escape_json(json: &str) -> String {
     let is_unsafe = |c: char| c >= '\x7f' && printable(c.encode_utf8(&mut [0; 4])).to_string().starts_with('\\');
     json.chars().map(|c| if is_unsafe(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() }).collect()
 }
 
 /// A line for each rule and limit.
-pub fn describe_containment(containment: &Containment) -> Vec<String> {
+pub(crate) fn describe_containment(containment: &Containment) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(network) = &containment.network {
         let hosts = if network.allow_host.is_empty() { "none".to_owned() } else { network.allow_host.join(", ") };
@@ -136,7 +136,7 @@ pub fn describe_containment(containment: &Containment) -> Vec<String> {
 }
 
 /// A health condition as a line of `status` or `zone status`.
-pub fn condition_line(condition: &Condition) -> String {
+pub(crate) fn condition_line(condition: &Condition) -> String {
     field(if condition.is_error() { "Error" } else { "Warning" }, &condition.message)
 }
 

@@ -15,11 +15,11 @@ const SPINNER: &str = "{spinner} [{elapsed}] {wide_msg}";
 const BYTES: &str = "{msg} [{bar:24}] {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left";
 
 /// The progress of a long operation. Dropping it erases it.
-pub struct Progress(ProgressBar);
+pub(crate) struct Progress(ProgressBar);
 
 impl Progress {
     /// Starts a spinner with the elapsed time.
-    pub fn spinner(phase: &str) -> Progress {
+    pub(crate) fn spinner(phase: &str) -> Progress {
         let progress = Progress(ProgressBar::no_length().with_style(style(SPINNER)));
         progress.set_phase(phase);
         if !progress.0.is_hidden() {
@@ -29,12 +29,12 @@ impl Progress {
     }
 
     /// Shows a spinner while `work` runs, with what the daemon reports about its requests.
-    pub fn during<T>(phase: &str, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn during<T>(phase: &str, work: impl FnOnce() -> T) -> T {
         Progress::spinner(phase).follow(work)
     }
 
     /// Like [`Progress::during`], but prints a line every few seconds if standard error is no terminal.
-    pub fn during_or_logged<T>(phase: &'static str, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn during_or_logged<T>(phase: &'static str, work: impl FnOnce() -> T) -> T {
         let progress = Progress::spinner(phase);
         if !progress.0.is_hidden() {
             return progress.follow(work);
@@ -50,26 +50,26 @@ impl Progress {
     }
 
     /// Runs `work`, and adds to the current phase what the daemon reports about its requests.
-    pub fn follow<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn follow<T>(&self, work: impl FnOnce() -> T) -> T {
         let bar = self.0.clone();
         let phase = bar.message();
         with_progress(move |text| bar.set_message(format!("{phase}: {}", printable(text))), work)
     }
 
     /// Erases the progress for good, before output begins.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         if !self.0.is_finished() {
             self.0.finish_and_clear();
         }
     }
 
     /// Says what the operation is doing.
-    pub fn set_phase(&self, phase: &str) {
+    pub(crate) fn set_phase(&self, phase: &str) {
         self.0.set_message(printable(phase).to_string());
     }
 
     /// Turns the spinner into a bar that counts bytes, once there are any, and moves it.
-    pub fn set_bytes(&self, done: u64, total: u64) {
+    pub(crate) fn set_bytes(&self, done: u64, total: u64) {
         if total == 0 {
             return;
         }
@@ -82,7 +82,7 @@ impl Progress {
     }
 
     /// Hides the progress while `print` writes to the terminal.
-    pub fn suspend(&self, print: impl FnOnce()) {
+    pub(crate) fn suspend(&self, print: impl FnOnce()) {
         self.0.suspend(print);
     }
 }

@@ -6,7 +6,7 @@ use nexus_hostfs::HostTraits;
 use nexus_kernel::util::text::printable;
 use nexus_mountinfo::MountInfo;
 
-pub struct ProjectDisk {
+pub(crate) struct ProjectDisk {
     /// As the mount table has it.
     pub fs_type: String,
     traits: HostTraits,
@@ -15,18 +15,18 @@ pub struct ProjectDisk {
 
 impl ProjectDisk {
     /// Returns the type of the file system that has a canonical path, without touching it.
-    pub fn type_at(dir: &Path) -> Option<String> {
+    pub(crate) fn type_at(dir: &Path) -> Option<String> {
         let around = MountInfo::read().ok()?.mounts.into_iter().filter(|mount| dir.starts_with(&mount.target));
         // Of several mounts at one path, this takes the last, which is on top.
         around.max_by_key(|mount| mount.target.components().count()).map(|mount| mount.fs_type)
     }
 
-    pub fn examine(dir: &Path) -> Option<ProjectDisk> {
+    pub(crate) fn examine(dir: &Path) -> Option<ProjectDisk> {
         let fs_type = ProjectDisk::type_at(dir)?;
         Some(ProjectDisk { fs_type, traits: HostTraits::at(dir)?, ignores_case: HostTraits::ignores_case(dir) })
     }
 
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let mut text = printable(&self.fs_type).to_string();
         text += match self.traits.is_local {
             true => ", where a run sees the changes of others at once",

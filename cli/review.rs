@@ -9,24 +9,24 @@ use serde::de::DeserializeOwned;
 use crate::output::warn;
 
 /// Sends a query.
-pub fn ask<T: DeserializeOwned>(volume: &Volume, query: ReviewQuery) -> CodedResult<T> {
+pub(crate) fn ask<T: DeserializeOwned>(volume: &Volume, query: ReviewQuery) -> CodedResult<T> {
     serde_json::from_str(&volume.call(calls::review(Box::new(query)))?).or_code(ErrorCode::Protocol)
 }
 
 /// The states of the rules before a change.
-pub struct Before<'a> {
+pub(crate) struct Before<'a> {
     volume: &'a Volume,
     /// If they could not be read, the change will most likely fail too, and say why.
     rules: CodedResult<Review>,
 }
 
 impl Before<'_> {
-    pub fn note(volume: &Volume) -> Before<'_> {
+    pub(crate) fn note(volume: &Volume) -> Before<'_> {
         Before { volume, rules: ask(volume, ReviewQuery::Rules) }
     }
 
     /// Prints what has changed since.
-    pub fn report(self) {
+    pub(crate) fn report(self) {
         match self.differences() {
             Ok(notices) => notices.iter().for_each(|notice| warn(notice)),
             Err(error) => warn(&format!("cannot tell which rules this has turned on or off: {error}")),
@@ -53,7 +53,7 @@ impl Before<'_> {
 }
 
 /// Sends a request that changes rights. Calls `on_success`, and then prints all else that the request has done.
-pub fn send<T>(volume: &Volume, request: Request, on_success: impl FnOnce() -> T) -> CodedResult<T> {
+pub(crate) fn send<T>(volume: &Volume, request: Request, on_success: impl FnOnce() -> T) -> CodedResult<T> {
     use Request::*;
     let change = Box::new(request.clone());
     let before = Before::note(volume);

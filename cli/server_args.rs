@@ -13,13 +13,13 @@ use nexus_mount::daemon::ServerSettings;
 use nexus_remote::{DEFAULT_PORT, Limits};
 
 /// The heading of these flags in `--help`.
-pub const SERVER_OPTIONS: &str = "Server options";
+pub(crate) const SERVER_OPTIONS: &str = "Server options";
 const LEASES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3600);
 const LIMITS: RangeInclusive<i64> = 1..=1 << 24;
 
 /// The flags of a server. They need the command's argument `serve`, which is its address.
 #[derive(Args, Debug, Clone, Default)]
-pub struct ServerArgs {
+pub(crate) struct ServerArgs {
     /// How long a client that has lost its connection keeps its locks and its cache, 1s to 1h [default: 30s]
     #[arg(long, value_name = "DURATION", requires = "serve", value_parser = lease, help_heading = SERVER_OPTIONS)]
     lease: Option<Duration>,
@@ -45,7 +45,7 @@ pub struct ServerArgs {
 
 impl ServerArgs {
     /// The settings of a server on `address`.
-    pub fn settings(&self, address: SocketAddr) -> CodedResult<ServerSettings> {
+    pub(crate) fn settings(&self, address: SocketAddr) -> CodedResult<ServerSettings> {
         let (default, or) = (Limits::default(), |given: Option<u32>, default| given.map_or(default, |n| n as usize));
         let limits = Limits {
             lease: self.lease.unwrap_or(default.lease),
@@ -62,7 +62,7 @@ impl ServerArgs {
 }
 
 /// Parses the address on which a server listens.
-pub fn listen_address(text: &str) -> CodedResult<SocketAddr> {
+pub(crate) fn listen_address(text: &str) -> CodedResult<SocketAddr> {
     let mut address = input::listen_address(text).or_code(ErrorCode::InvalidInput)?;
     // The parser is that of zones, and fills in their port.
     if address.port() == input::DEFAULT_PORT && !text.contains(&input::DEFAULT_PORT.to_string()) {

@@ -10,7 +10,7 @@ use nexus_control::calls::{self, Call};
 use nexus_errors::{CodedResult, Context, ErrorCode, OrCode};
 use nexus_kernel::ports::clock::Timestamp;
 use nexus_mount::daemon::logger::rfc3339;
-pub use nexus_services::api::Occasion;
+pub(crate) use nexus_services::api::Occasion;
 use nexus_services::api::{MemberQuery, RawPath, Request, Verdict};
 use serde::de::DeserializeOwned;
 
@@ -19,7 +19,7 @@ use crate::output::{Format, check_status, print_line, warn};
 
 /// The `--mount` flag of a command and its subcommands.
 #[derive(Args, Debug, Clone)]
-pub struct MountFlag {
+pub(crate) struct MountFlag {
     /// A mount point, data directory or volume name [default: the volume of the paths, else that of the current
     /// directory, else the only mount]
     #[arg(long, value_name = "VOLUME", global = true)]
@@ -28,22 +28,22 @@ pub struct MountFlag {
 
 impl MountFlag {
     /// Finds the volume of a command without paths.
-    pub fn volume(&self) -> CodedResult<Volume> {
+    pub(crate) fn volume(&self) -> CodedResult<Volume> {
         self.volume_of([])
     }
 
     /// Finds the volume of a command with paths.
-    pub fn volume_of<'a>(&self, paths: impl IntoIterator<Item = &'a RawPath>) -> CodedResult<Volume> {
+    pub(crate) fn volume_of<'a>(&self, paths: impl IntoIterator<Item = &'a RawPath>) -> CodedResult<Volume> {
         lookup::by_paths(self.mount.as_deref(), paths.into_iter().map(|path| path.0.as_path()))
     }
 
     /// Finds the volume of a command about runs.
-    pub fn volume_of_runs(&self, paths: &[RawPath]) -> CodedResult<Volume> {
+    pub(crate) fn volume_of_runs(&self, paths: &[RawPath]) -> CodedResult<Volume> {
         lookup::of_runs(self.mount.as_deref(), paths.iter().map(|path| path.0.as_path()))
     }
 
     /// Resolves a path that must be on a Nexus mount or a server, and finds its volume.
-    pub fn locate(&self, typed: &Path) -> CodedResult<(Volume, RawPath)> {
+    pub(crate) fn locate(&self, typed: &Path) -> CodedResult<(Volume, RawPath)> {
         let path = absolute(typed)?;
         if rooted::locate(typed).is_none() && private::around(&path.0).or_else(|| find::around(&path.0)).is_none() {
             return Err(find::not_on_a_mount(&path.0, typed));
@@ -54,7 +54,7 @@ impl MountFlag {
 
 /// The flags that make a relation conditional.
 #[derive(Args, Debug, Clone)]
-pub struct ConditionArgs {
+pub(crate) struct ConditionArgs {
     /// Apply only while this condition of the model holds
     #[arg(long, value_name = "NAME")]
     condition: Option<String>,
@@ -65,13 +65,13 @@ pub struct ConditionArgs {
 
 impl ConditionArgs {
     /// The condition's name and parameters.
-    pub fn get(&self) -> Option<(String, String)> {
+    pub(crate) fn get(&self) -> Option<(String, String)> {
         Some((self.condition.clone()?, self.context.clone().unwrap_or_else(|| "{}".to_owned())))
     }
 }
 
 /// Sends a request that returns nothing. Once it has succeeded, prints `done` and what else it has ended or brought back.
-pub fn change(volume: &Volume, request: Request, done: &str) -> CommandResult {
+pub(crate) fn change(volume: &Volume, request: Request, done: &str) -> CommandResult {
     // These change no rights.
     if matches!(request, Request::AddUser { .. } | Request::AddProvider { .. } | Request::Heartbeat { .. }) {
         volume.send(request)?;
@@ -81,12 +81,12 @@ pub fn change(volume: &Volume, request: Request, done: &str) -> CommandResult {
 }
 
 /// Asks about the members of zones.
-pub fn ask_about_members<T: DeserializeOwned>(volume: &Volume, query: &MemberQuery) -> CodedResult<T> {
+pub(crate) fn ask_about_members<T: DeserializeOwned>(volume: &Volume, query: &MemberQuery) -> CodedResult<T> {
     serde_json::from_str(&volume.call(calls::zone_members(Box::new(query.clone())))?).or_code(ErrorCode::Protocol)
 }
 
 /// Warns if users and grants do not reach the other members of the zone at `path`, where that matters.
-pub fn warn_of_unshared_rights(volume: &Volume, occasion: Occasion, path: &Path) {
+pub(crate) fn warn_of_unshared_rights(volume: &Volume, occasion: Occasion, path: &Path) {
     match ask_about_members::<Vec<String>>(volume, &MemberQuery::Notices { occasion, path: RawPath(path.to_owned()) }) {
         Ok(notices) => notices.iter().for_each(|notice| warn(notice)),
         Err(error) => warn(&format!("cannot tell whether other members share this node's users and grants: {error}")),
@@ -94,7 +94,7 @@ pub fn warn_of_unshared_rights(volume: &Volume, occasion: Occasion, path: &Path)
 }
 
 /// Warns if other grants may still give `user` access to `path`.
-pub fn warn_of_other_grants(volume: &Volume, user: &str, path: RawPath) {
+pub(crate) fn warn_of_other_grants(volume: &Volume, user: &str, path: RawPath) {
     match ask_about_members::<Vec<String>>(volume, &MemberQuery::OtherGrants { user: user.to_owned(), path }) {
         Ok(notices) => notices.iter().for_each(|notice| warn(notice)),
         Err(error) => warn(&format!("cannot tell whether other grants still give access: {error}")),
@@ -102,7 +102,7 @@ pub fn warn_of_other_grants(volume: &Volume, user: &str, path: RawPath) {
 }
 
 /// Sends a check, and prints its verdict with the reasons. The exit status is 1 if it is denied.
-pub fn check(volume: &Volume, call: Call<Verdict>, format: Format) -> CommandResult {
+pub(crate) fn check(volume: &Volume, call: Call<Verdict>, format: Format) -> CommandResult {
     let verdict = volume.call(call)?;
     let mut lines = vec![if verdict.allowed { "allowed" } else { "denied" }.to_owned()];
     lines.extend(verdict.reasons.iter().map(|reason| format!("  {reason}")));
@@ -110,18 +110,18 @@ pub fn check(volume: &Volume, call: Call<Verdict>, format: Format) -> CommandRes
 }
 
 /// Checks that `text` is a JSON object.
-pub fn json_object(text: &str) -> CodedResult<String> {
+pub(crate) fn json_object(text: &str) -> CodedResult<String> {
     let object = serde_json::from_str::<serde_json::Map<_, _>>(text);
     object.map(|_| text.to_owned()).or_code(ErrorCode::InvalidInput).context("expected a JSON object")
 }
 
 /// A time in seconds since 1970, as RFC 3339.
-pub fn time(sec: i64) -> String {
+pub(crate) fn time(sec: i64) -> String {
     rfc3339(Timestamp { sec, nsec: 0 }).replace(".000Z", "Z")
 }
 
 /// A table cell that may be empty.
-pub fn or_dash(value: Option<impl ToString>) -> String {
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
 }
 

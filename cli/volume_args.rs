@@ -19,7 +19,7 @@ const SERVICE_OPTIONS: &str = "Service options";
 
 /// The flags that select a volume and its settings.
 #[derive(Args, Debug, Clone, Default)]
-pub struct VolumeArgs {
+pub(crate) struct VolumeArgs {
     /// The volume's data directory [default: that of the volume named "default"]
     #[arg(long, value_name = "DIR", conflicts_with = "volume")]
     pub data: Option<PathBuf>,
@@ -111,7 +111,7 @@ pub struct VolumeArgs {
 
 impl VolumeArgs {
     /// The settings that these flags give.
-    pub fn settings(&self) -> nexus::Result<Settings> {
+    pub(crate) fn settings(&self) -> nexus::Result<Settings> {
         let data = match &self.volume {
             // A path stays as typed until the settings are resolved, which expands `~`.
             Some(path) if path.as_os_str().as_encoded_bytes().contains(&b'/') => Some(path.clone()),

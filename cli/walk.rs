@@ -12,7 +12,7 @@ const BATCH: usize = 1024;
 
 /// The type of the inodes in a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// Directories.
     Directories,
     /// Regular files.
@@ -20,10 +20,10 @@ pub enum Kind {
 }
 
 /// Receives a batch of inode numbers.
-pub type Visit<'a> = dyn FnMut(&[u64], Kind) -> CodedResult<()> + 'a;
+pub(crate) type Visit<'a> = dyn FnMut(&[u64], Kind) -> CodedResult<()> + 'a;
 
 /// Visits `path` and everything below it on the same mount. A directory is visited before its entries.
-pub fn walk(path: &Path, visit: &mut Visit<'_>) -> CodedResult<()> {
+pub(crate) fn walk(path: &Path, visit: &mut Visit<'_>) -> CodedResult<()> {
     let top = path.symlink_metadata().map_err(|error| failed(path, error))?;
     if !top.is_dir() {
         return visit(&[top.ino()], Kind::Files);
@@ -69,7 +69,7 @@ fn is_in_same_zone(path: &Path, top: &fs::Metadata) -> bool {
 }
 
 /// Visits the regular files at or below `path`.
-pub fn walk_files(path: &Path, mut visit: impl FnMut(&[u64]) -> CodedResult<()>) -> CodedResult<()> {
+pub(crate) fn walk_files(path: &Path, mut visit: impl FnMut(&[u64]) -> CodedResult<()>) -> CodedResult<()> {
     walk(path, &mut |inodes, kind| if kind == Kind::Files { visit(inodes) } else { Ok(()) })
 }
 

@@ -45,6 +45,10 @@
 //! - `cluster`: zones that are replicated to other machines with Raft.
 //! - `remote`: `Fs::connect`.
 //! - `services`: users, agents, grants and the audit log, and `Fs::as_principal`.
+#![cfg_attr(
+    not(all(feature = "cloud", feature = "cluster", feature = "services")),
+    allow(dead_code, unused_imports, reason = "the optional features use more of the crate")
+)]
 
 mod api;
 mod builder;
@@ -68,55 +72,40 @@ pub use volume::{Volume, data_dir};
 /// Metadata backups in the default store, and restoring a volume from them.
 pub mod backup {
     pub use crate::volume::backup::lost_files::path as lost_files_path;
-    pub use crate::volume::backup::remote::Backups;
     #[cfg(feature = "cloud")]
     pub use crate::volume::restore::{
-        FileVersion, FileVersions, KeyRole, KeyUsage, PreparedView, key_usage, list_backups, list_versions,
-        prepare_view, remove_view,
+        KeyRole, KeyUsage, PreparedView, key_usage, list_backups, list_versions, prepare_view, remove_view,
     };
     #[cfg(feature = "cloud")]
-    pub use crate::volume::restore::{RestoreOptions, Restored, restore};
+    pub use crate::volume::restore::{RestoreOptions, restore};
     pub use crate::volume::{
-        backup::flaw::Flaw,
-        backup::listing::{BackupChoice, JudgedBackup, ListedBackup},
-        backup::policy::{KeepPolicy, KeepTier},
-        backup::remote::keeping::KeptSummary,
-        backup::verdict::Verdict,
+        backup::{
+            listing::{BackupChoice, JudgedBackup, ListedBackup},
+            policy::{KeepPolicy, KeepTier},
+            remote::keeping::KeptSummary,
+            verdict::Verdict,
+        },
         backup_view::ShownBackup,
     };
 }
 
 /// Consistency checks (`fsck`).
 pub mod check {
-    pub use crate::volume::check::{CheckReport, MAX_FINDINGS};
     pub use crate::volume::repair::offline;
 }
 
 /// Low-level access to remote stores and attached buckets.
 #[cfg(feature = "cloud")]
 pub mod cloud {
-    pub use nexus_drivers::object_store::{
-        Bucket, ObjectInfo, ObjectPrefetcher, ObjectReader, PAGE_KEYS, Page, ProbeStep, Properties, Ranges,
-        TransferMemory,
-    };
+    pub use nexus_drivers::object_store::{Bucket, ObjectPrefetcher, ProbeStep, TransferMemory};
 
-    pub use crate::config::{FENCING, NO_FENCING};
-    pub use crate::volume::backup::remote::UncachedStore;
-    pub use crate::volume::stores::cloud::{
-        NO_FENCING_RISK, TransferBudget, bucket, check_new, failed_at, new_place, open, open_place, owner, probe,
-        store_to_read,
-    };
-    pub use crate::volume::stores::opened::{Access, OpenedStore, check_local};
-    pub use crate::volume::tuning::{content_config, reclaim_config, shape};
+    pub use crate::volume::stores::cloud::{NO_FENCING_RISK, bucket, check_new, new_place, owner, probe};
 }
 
 /// Placement, caching and garbage collection of file content.
 pub mod content {
-    pub use nexus_content::{Cursor, Garbage, Migrated, Residency, Scrubbed};
+    pub use nexus_content::{Cursor, Garbage, Residency};
 
-    pub use crate::volume::cache::{CacheManager, Flushed};
-    pub use crate::volume::gc::GarbageCollector;
-    pub use crate::volume::placement::PlacementManager;
     pub use crate::volume::scrub::{ScrubScope, VerifyPolicy};
 }
 
@@ -136,7 +125,9 @@ pub mod kernel {
 
     /// Attributes, locks, usage and options.
     pub mod fs {
-        pub use nexus_kernel::fs::{AtimePolicy, Attr, FsOptions, FsStats, LockFound, LockRequest, Seek, XattrFlags};
+        pub use nexus_kernel::fs::{
+            AtimePolicy, Attr, DirEntry, FsOptions, FsStats, LockFound, LockRequest, Seek, XattrFlags,
+        };
     }
 
     /// The record of a file.
@@ -155,32 +146,28 @@ pub mod kernel {
     /// Open files, and the layers that wrap a file system.
     pub mod vfs {
         pub use nexus_kernel::vfs::{
-            Bytes, CacheControl, DirEntry, DirSink, Handle, Layer, OpenFlags, Opened, Position, SetAttr, Stage,
+            Bytes, CacheControl, DirSink, Handle, Layer, OpenFlags, Opened, Position, SetAttr, Stage,
         };
     }
 }
 
 /// Quotas of directories and branches. [`Volume::quotas`] is the entry point.
 pub mod quotas {
-    pub use nexus_kernel::model::{Amount, MAX_QUOTAS};
 
-    pub use nexus_history::{QuotaChange, QuotaInfo, QuotaManager};
+    pub use nexus_history::{QuotaChange, QuotaInfo};
 }
 
 /// The client of a server, and the arguments of [`Fs::connect_to`].
 #[cfg(feature = "remote")]
 pub mod remote {
-    pub use nexus_remote::{
-        CacheOptions, ClientState, ConnectError, ConnectErrorKind, ConnectOptions, DEFAULT_PORT, DelegationStatus,
-        Endpoint, RemoteFs, Workspace, control,
-    };
+    pub use nexus_remote::{CacheOptions, ConnectError, ConnectOptions, DEFAULT_PORT, Endpoint, RemoteFs, Workspace};
 
     pub use crate::api::messages;
 }
 
 /// Repair of a volume that is not open (`fsck --repair`).
 pub mod repair {
-    pub use crate::volume::repair::{LOG, RepairReport, dry_run, repair};
+    pub use crate::volume::repair::{RepairReport, dry_run, repair};
 }
 
 /// The [`Service`](services::Service) trait, and the requests of the built-in services.
@@ -199,55 +186,45 @@ pub mod services {
 /// Snapshots and branches. [`SnapshotManager`](snapshots::SnapshotManager) is the entry point.
 pub mod snapshots {
     pub use nexus_kernel::model::{MAX_BRANCH_DEPTH, MAX_SNAPSHOTS, Retention, SnapshotKind};
-    pub use nexus_services::{UndoAction, UndoChange, UndoNote};
 
     pub use crate::api::{Change, Changes, Saved};
     pub use nexus_history::{
-        BranchCommits, BranchInfo, BranchNotes, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines,
-        Diff, DiffRequest, ExcludesFile, FrontEnd, MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, MergeRights,
-        Notes, Omission, OpenBranch, PathChange, PathFilter, Place, RestorePreview, RestoreReport, Schedule, Selector,
-        Side, SnapshotInfo, SnapshotManager, SnapshotSpace, Touched, UndoReport, UndoRequest, UnmergedWork,
+        BranchCommits, BranchInfo, BranchNotes, ChangeStatus, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest,
+        ExcludesFile, FrontEnd, MergeOptions, MergeOrigin, MergeReport, MergeRights, OpenBranch, PathChange,
+        PathFilter, Place, RestoreReport, Schedule, Selector, Side, SnapshotInfo, SnapshotManager, SnapshotSpace,
+        Touched, UndoReport, UndoRequest,
     };
     pub use nexus_history::{ClientChanges, ClientSession, NoteKind, TypedNote, release_free_memory};
 }
 
 /// The usage and health of an open volume.
 pub mod state {
-    pub use nexus_content::GcTotals;
-    pub use nexus_zone::WalStats;
 
     pub use crate::volume::health::{Condition, ConditionKind, Severity, problems};
-    pub use crate::volume::state::{ContentState, VolumeState, ZoneState};
+    pub use crate::volume::state::ContentState;
 }
 
 /// A volume's object stores.
 pub mod stores {
-    pub use crate::volume::store_manager::{StoreManager, StoreState};
-    pub use crate::volume::stores::{DEFAULT_STORE, NamedStore, StoreList, resolve_symlinks};
+    pub use crate::volume::store_manager::StoreState;
+    pub use crate::volume::stores::{DEFAULT_STORE, StoreList, resolve_symlinks};
 }
 
-/// Replicated zones. [`ZoneManager`](zones::ZoneManager) is the entry point.
+/// Replicated zones. `ZoneManager` is the entry point.
 #[cfg(feature = "cluster")]
 pub mod zones {
     pub use nexus_zone::cluster::integrity::{LastCopies, census::Cause, digests::Verdict, own_share};
-    pub use nexus_zone::cluster::membership::{RecoveryError, RecoveryPlan, plan_recovery};
-    pub use nexus_zone::cluster::node::{
-        Delegation, FailedZone, JoinedZone, MemberStatus, NamedChange, PathChange, Probe, WatchEvent, ZoneReport,
-    };
-    pub use nexus_zone::cluster::pki::{Invite, InviteError, ZoneId};
+    pub use nexus_zone::cluster::membership::{RecoveryError, plan_recovery};
+    pub use nexus_zone::cluster::node::{Delegation, FailedZone, JoinedZone, MemberStatus, Probe, ZoneReport};
+    pub use nexus_zone::cluster::pki::{Invite, ZoneId};
     pub use nexus_zone::cluster::raft::Account;
-    pub use nexus_zone::cluster::raft::{MemberId as ZoneMemberId, Role, ZoneIds, ZoneMode, ZoneSettings};
+    pub use nexus_zone::cluster::raft::{MemberId as ZoneMemberId, Role, ZoneIds, ZoneMode};
 
     pub use crate::config::input::DEFAULT_PORT;
     pub use crate::volume::data_dir::has_zones;
+    pub use crate::volume::zones::{KEEP_TIME, KeptBackup, KeptReason};
     pub use crate::volume::zones::{
-        ContentRepair, KeptVersion, Lifecycle, Membership, Offline, OfflineStatus, RedbZones, Sharing, Unmounted,
-        Watcher, ZoneConflict, ZoneEvents, ZoneListeners, ZoneManager, quorum_advice, recovery_obstacle,
-        under_replicated_bytes,
+        KeptVersion, Unmounted, Watcher, ZoneConflict, quorum_advice, recovery_obstacle, under_replicated_bytes,
     };
-    pub use crate::volume::zones::{KEEP_TIME, KeptBackup, KeptReason, RestoredZone};
-    pub use crate::volume::zones::{
-        LostContent, LostFile, NewZoneStore, SavedFiles, StoreApproval, Withheld, ZoneRepair, ZoneStoreStatus,
-        ZoneStores,
-    };
+    pub use crate::volume::zones::{NewZoneStore, SavedFiles, StoreApproval, ZoneStoreStatus};
 }

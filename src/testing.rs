@@ -9,18 +9,18 @@ use crate::config::{ByteSize, Config, Environment, Settings};
 use crate::{Volume, VolumeBuilder};
 
 /// The configuration of a small volume at `path`.
-pub fn config(path: &Path) -> Config {
+pub(crate) fn config(path: &Path) -> Config {
     let settings = Settings { data: Some(path.to_owned()), memory: Some(ByteSize(64 << 20)), ..Settings::default() };
     settings.resolve(&Environment::default()).unwrap()
 }
 
 /// Opens or creates the volume.
-pub fn open(config: &Config) -> Volume {
+pub(crate) fn open(config: &Config) -> Volume {
     VolumeBuilder::with_config(config.clone()).open().unwrap()
 }
 
 /// Creates a file in the root directory.
-pub fn write(volume: &Volume, name: &[u8], data: &[u8]) -> Ino {
+pub(crate) fn write(volume: &Volume, name: &[u8], data: &[u8]) -> Ino {
     let fs = volume.fs();
     let (attr, handle) = fs.create(&Caller::ROOT, FileId::ROOT, name, 0o644, OpenOptions::default()).unwrap();
     assert_eq!(fs.write(attr.node, handle, 0, data, false).unwrap(), data.len());

@@ -2,6 +2,7 @@
 //! changes survive, and the node works again once there is space.
 //!
 //! `NEXUS_TEST_SEED` selects one seed.
+#![allow(unreachable_pub, reason = "a program has no API")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -6,6 +6,7 @@
 //!
 //! `NEXUS_TEST_SEED` selects one seed, and `NEXUS_TEST_OPERATIONS` the length of the run.
 //! `NEXUS_TEST_FULL` adds a seed, and makes the runs longer.
+#![allow(unreachable_pub, reason = "a program has no API")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -40,7 +40,7 @@ the limits.";
 /// Show an existing bucket's objects as files in a directory
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, mut_args(existing_bucket))]
-pub struct AttachArgs {
+pub(crate) struct AttachArgs {
     #[command(flatten)]
     location: LocationArgs,
     /// An empty directory in a mounted volume. In a volume of `serve`, it is created if missing
@@ -60,7 +60,7 @@ pub struct AttachArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &AttachArgs) -> CommandResult {
+pub(super) fn run(args: &AttachArgs) -> CommandResult {
     let target = resolve(&args.target)?;
     let location = &args.location;
     let credentials = location.credentials()?;

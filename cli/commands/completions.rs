@@ -16,13 +16,13 @@ Examples:
 /// Print a shell completion script
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
-pub struct CompletionsArgs {
+pub(crate) struct CompletionsArgs {
     /// The shell
     shell: Shell,
 }
 
 /// Runs the command.
-pub fn run(args: &CompletionsArgs, mut command: clap::Command) -> CommandResult {
+pub(super) fn run(args: &CompletionsArgs, mut command: clap::Command) -> CommandResult {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, PROGRAM, &mut script);
     super::man::print_raw(&script)

@@ -20,7 +20,7 @@ Examples:
 /// Detach a bucket, leaving its objects unchanged
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct DetachArgs {
+pub(crate) struct DetachArgs {
     /// The directory that the bucket is attached at
     pub target: PathBuf,
     /// Discard changes that have not been uploaded
@@ -29,7 +29,7 @@ pub struct DetachArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &DetachArgs) -> CommandResult {
+pub(super) fn run(args: &DetachArgs) -> CommandResult {
     let target = attach::resolve(&args.target)?;
     let request = Request::Detach { target: target.clone(), discard: args.discard };
     Progress::during("detaching", || attach::volume_at(&target)?.request(&request, attach::TIMEOUT))?;

@@ -25,7 +25,7 @@ local disk, and awaits upload.";
 /// Show how much of the given files is on the local disk
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct DuArgs {
+pub(crate) struct DuArgs {
     /// Show cache usage. Required, because it is the only report
     #[arg(long, required = true)]
     cached: bool,
@@ -37,7 +37,7 @@ pub struct DuArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &DuArgs) -> CommandResult {
+pub(super) fn run(args: &DuArgs) -> CommandResult {
     let measure = |path: &PathBuf| Usage::of(path).map(|usage| (usage, path.clone()));
     let all = args.paths.iter().map(measure).collect::<Result<Vec<_>, _>>()?;
     let rows = all
@@ -66,7 +66,7 @@ pub(super) struct Usage {
 
 impl Usage {
     /// Adds up the files at or below `path`.
-    pub fn of(path: &Path) -> CodedResult<Usage> {
+    pub(super) fn of(path: &Path) -> CodedResult<Usage> {
         let (volume, path) = lookup::containing_zones(path)?;
         let (mut usage, mut files) = (Usage::default(), 0);
         let progress = Progress::spinner("scanning");

@@ -22,14 +22,14 @@ so do pinned content (see `zone pin`) and replicas of what other members of a zo
 /// Remove files from the local cache
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct EvictArgs {
+pub(crate) struct EvictArgs {
     /// Files, or directories with everything below them
     #[arg(required = true)]
     pub paths: Vec<PathBuf>,
 }
 
 /// Runs the command.
-pub fn run(args: &EvictArgs) -> CommandResult {
+pub(super) fn run(args: &EvictArgs) -> CommandResult {
     let (mut evicted, mut pending) = (0u64, 0u64);
     for path in &args.paths {
         pending = pending.saturating_add(Usage::of(path)?.pending);

@@ -38,13 +38,13 @@ durable.";
     "A file or directory on a mount, or a whole volume by mount point, data directory or name [default: the default \
      volume, else the mount that contains the current directory, else the only mount]"
 )))]
-pub struct FlushArgs {
+pub(crate) struct FlushArgs {
     #[command(flatten)]
     volume: VolumeSelector,
 }
 
 /// Runs the command.
-pub fn run(args: &FlushArgs) -> CommandResult {
+pub(super) fn run(args: &FlushArgs) -> CommandResult {
     let target = args.volume.name();
     if let Some((volume, path)) = target.and_then(subtree) {
         // The files of an attached bucket are not the volume's, and only a flush of everything reaches them.

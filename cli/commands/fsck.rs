@@ -41,7 +41,7 @@ directory must be put back first. A damaged metastore is rebuilt from its local 
 /// Check a volume for damage, and optionally repair it
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct FsckArgs {
+pub(crate) struct FsckArgs {
     #[command(flatten)]
     volume: VolumeSelector,
     /// Also read all content and verify its checksums
@@ -61,7 +61,7 @@ pub struct FsckArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &FsckArgs) -> CommandResult {
+pub(super) fn run(args: &FsckArgs) -> CommandResult {
     logger::init(log::LevelFilter::Error);
     let volume = find::to_check(args.volume.name(), args.config.as_deref())?;
     if args.repair {

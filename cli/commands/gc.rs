@@ -29,7 +29,7 @@ To free their content, it drops the volume's earlier backups, unless --keep-back
 /// Free the space of deleted content now
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct GcArgs {
+pub(crate) struct GcArgs {
     #[command(flatten)]
     volume: VolumeSelector,
     /// Only show what would be freed
@@ -43,7 +43,7 @@ pub struct GcArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &GcArgs) -> CommandResult {
+pub(super) fn run(args: &GcArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
     if !args.dry_run {
         if args.volume.name().is_none() && std::io::stdin().is_terminal() {

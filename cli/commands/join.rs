@@ -51,7 +51,7 @@ but no files, and is not mounted.";
 /// Join a zone that another machine shares
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct JoinArgs {
+pub(crate) struct JoinArgs {
     /// The invitation from `share` or `zone invite` (or nexus://HOST:PORT/PATH), and an empty directory in a mounted
     /// volume, created if missing. For an open zone inside another zone, its directory alone is enough
     #[arg(value_names = ["INVITATION", "DIRECTORY"], num_args = 1.., required = true)]
@@ -73,13 +73,13 @@ pub struct JoinArgs {
 
 impl JoinArgs {
     /// The directory to mount the zone on. The last word is none if it is the invitation, which errors must not repeat.
-    pub fn directory(&self) -> Option<&PathBuf> {
+    pub(super) fn directory(&self) -> Option<&PathBuf> {
         self.places.last().filter(|last| !self.witness && (self.places.len() > 1 || last.exists()))
     }
 }
 
 /// Runs the command.
-pub fn run(args: &JoinArgs) -> CommandResult {
+pub(super) fn run(args: &JoinArgs) -> CommandResult {
     // The shell splits an unquoted invitation where it was wrapped.
     let joined = |words: &[PathBuf]| words.iter().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
     if args.witness {

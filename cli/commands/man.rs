@@ -22,14 +22,14 @@ Examples:
 /// Print the manual page, or write one for each command
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
-pub struct ManArgs {
+pub(crate) struct ManArgs {
     /// Write nexus-fuse.1 and a page for each command into this directory
     #[arg(long, value_name = "DIR", value_parser = typed_path())]
     out: Option<PathBuf>,
 }
 
 /// Runs the command.
-pub fn run(args: &ManArgs, mut command: clap::Command) -> CommandResult {
+pub(super) fn run(args: &ManArgs, mut command: clap::Command) -> CommandResult {
     command.build();
     let Some(out) = &args.out else {
         return print_raw(&page(&command)?);

@@ -22,7 +22,7 @@ Content is copied to the local disk and uploaded from there; `nexus-fuse flush` 
 /// Move existing content to another store
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct MigrateArgs {
+pub(crate) struct MigrateArgs {
     /// A file, or a directory with everything below it
     pub path: PathBuf,
     /// The store's name; `default` is the store that the volume was created with
@@ -30,7 +30,7 @@ pub struct MigrateArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &MigrateArgs) -> CommandResult {
+pub(super) fn run(args: &MigrateArgs) -> CommandResult {
     let (volume, path) = lookup::containing(&args.path)?;
     volume.check_writable()?;
     let store = &args.store;

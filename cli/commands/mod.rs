@@ -28,14 +28,14 @@ mod mcp;
 mod merge;
 mod metrics;
 mod migrate;
-pub mod mount;
+pub(crate) mod mount;
 mod place;
 mod preset;
 mod quota;
 mod rebac;
 mod restart;
 mod restore;
-pub mod run;
+pub(crate) mod run;
 mod runs;
 mod scrub;
 mod search;
@@ -47,12 +47,12 @@ mod snapshot;
 mod status;
 mod store;
 mod trigger;
-pub mod umount;
+pub(crate) mod umount;
 mod undo;
 mod warmup;
 mod watch;
 mod worker;
-pub mod zone;
+pub(crate) mod zone;
 
 use std::path::Path;
 
@@ -68,14 +68,14 @@ use crate::help::Groups;
 const NOT_CHECKED: u8 = 2;
 
 /// The headings of `-h`, with the commands that a newcomer needs.
-pub const FIRST_STEPS: Groups = &[
+pub(crate) const FIRST_STEPS: Groups = &[
     ("Keep and share files", &["mount", "umount", "status", "snapshot", "share", "join"]),
     ("Run agents, and review their work", &["run", "runs", "diff", "undo", "merge"]),
     ("Find problems", &["doctor"]),
 ];
 
 /// The headings of `--help`.
-pub const GROUPS: Groups = &[
+pub(crate) const GROUPS: Groups = &[
     ("Volumes", &["mount", "umount", "restart", "status", "metrics", "service", "config"]),
     ("Live activity", &["top", "trace", "ui"]),
     ("Servers and clients", &["serve", "csi", "mcp", "ls", "cat", "cp", "rm"]),
@@ -99,7 +99,7 @@ pub const GROUPS: Groups = &[
 
 // A command's summary is the doc comment of its arguments.
 #[derive(Subcommand, Debug)]
-pub enum Command {
+pub(crate) enum Command {
     Mount(Box<mount::MountArgs>),
     #[command(visible_alias = "unmount")]
     Umount(umount::UmountArgs),
@@ -183,7 +183,7 @@ impl Command {
     /// Runs the command.
     ///
     /// `grammar` makes the whole command line, which `completions` and `man` describe.
-    pub fn run(&self, grammar: fn() -> clap::Command) -> CommandResult {
+    pub(crate) fn run(&self, grammar: fn() -> clap::Command) -> CommandResult {
         if self.concerns_runs() {
             private::consider();
         }
@@ -318,7 +318,7 @@ impl Command {
     }
 
     /// The exit status if the command returns an error.
-    pub fn error_status(&self) -> u8 {
+    pub(crate) fn error_status(&self) -> u8 {
         match self {
             Command::Doctor(_) | Command::Fsck(_) | Command::Scrub(_) => NOT_CHECKED,
             Command::Run(_) | Command::Exec(_) => nexus_run::start::FAILED,
@@ -327,7 +327,7 @@ impl Command {
     }
 
     /// Refuses `--server` for a command that acts only on this machine.
-    pub fn check_server_flag(&self) -> CodedResult<()> {
+    pub(crate) fn check_server_flag(&self) -> CodedResult<()> {
         match self {
             _ if connect::server_flags().server.is_empty() => Ok(()),
             Command::Serve(_) => Err(error!(InvalidInput, "--server names a server to use")
@@ -340,7 +340,7 @@ impl Command {
     }
 
     /// For a command whose paths already determine the volume, checks that `--mount` names the same one.
-    pub fn check_mount_flag(&self, mount: &Path) -> CodedResult<()> {
+    pub(crate) fn check_mount_flag(&self, mount: &Path) -> CodedResult<()> {
         let paths = match self {
             Command::Umount(args) => vec![&args.target],
             Command::Place(args) => vec![&args.path],

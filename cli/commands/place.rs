@@ -30,7 +30,7 @@ inherit the placement of their parent directory. Renaming does not change a plac
 /// Set or show the store and fsync level for a directory's new content
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct PlaceArgs {
+pub(crate) struct PlaceArgs {
     /// A file, or a directory with everything below it
     pub path: PathBuf,
     /// The store's name; `default` is the store that the volume was created with
@@ -43,7 +43,7 @@ pub struct PlaceArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &PlaceArgs) -> CommandResult {
+pub(super) fn run(args: &PlaceArgs) -> CommandResult {
     let (volume, path) = lookup::containing(&args.path)?;
     let fsync = args.fsync.map(|level| fsync_name(level).to_owned());
     if args.store.is_none() && fsync.is_none() {

@@ -51,7 +51,7 @@ old one, remove the lost machine there (`zone remove-member`), and join again.";
 /// Restore a lost volume from the backup in its store
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
-pub struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     /// The volume's store: s3://BUCKET/PREFIX, gs://..., az://... or file:///PATH
     #[arg(value_parser = input::store_url)]
     url: StoreUrl,
@@ -154,7 +154,7 @@ fn list_path(config: &Config, path: &Path, format: Format) -> CommandResult {
 }
 
 /// Runs the command.
-pub fn run(args: &RestoreArgs) -> CommandResult {
+pub(super) fn run(args: &RestoreArgs) -> CommandResult {
     /// Longer lists of incomplete files are truncated.
     const MAX_LISTED: usize = 20;
     let flags = VolumeArgs {
@@ -175,9 +175,7 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
         return list(&config, args.format);
     }
     let progress = Progress::spinner("restoring the metadata");
-    let mut options = RestoreOptions::default();
-    options.salvage = args.salvage;
-    options.at = args.at;
+    let options = RestoreOptions { salvage: args.salvage, at: args.at };
     let restored = restore(&config, options, &mut |text| progress.suspend(|| eprintln!("{text}")));
     drop(progress);
     let restored = restored?;

@@ -27,7 +27,7 @@ are made again.";
 /// Verify all content against its checksums
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct ScrubArgs {
+pub(crate) struct ScrubArgs {
     #[command(flatten)]
     volume: VolumeSelector,
     #[command(flatten)]
@@ -35,7 +35,7 @@ pub struct ScrubArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &ScrubArgs) -> CommandResult {
+pub(super) fn run(args: &ScrubArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
     let mut cursor = Some(0);
     let mut total_blobs = 0;

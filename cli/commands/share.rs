@@ -63,7 +63,7 @@ const EVENTUAL_AVAILABILITY: &str = "Members share changes while a majority of t
 /// Share a directory with other machines, as a zone that they can join
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct ShareArgs {
+pub(crate) struct ShareArgs {
     /// A directory on a Nexus mount, or of a served volume
     pub path: PathBuf,
     /// The zone's name [default: the directory's name]
@@ -92,7 +92,7 @@ pub struct ShareArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &ShareArgs) -> CommandResult {
+pub(super) fn run(args: &ShareArgs) -> CommandResult {
     let (volume, path) = lookup::of_path(&args.path)?;
     volume.check_writable()?;
     let dir_name = path.file_name().map(|name| name.to_string_lossy().into_owned());

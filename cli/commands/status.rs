@@ -41,7 +41,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Show the health, space, pending uploads and zones of mounted volumes
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, mut_arg("target", all_mounts_by_default))]
-pub struct StatusArgs {
+pub(crate) struct StatusArgs {
     #[command(flatten)]
     volume: VolumeSelector,
     /// Also show the daemon, request counters and storage internals
@@ -52,7 +52,7 @@ pub struct StatusArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &StatusArgs) -> CommandResult {
+pub(super) fn run(args: &StatusArgs) -> CommandResult {
     let volumes = query_each(args.volume.name(), add_snapshot_space)?;
     let mut lines = volumes.iter().map(|state| describe(state, args.verbose)).collect::<Vec<_>>().join(&String::new());
     if volumes.is_empty() {

@@ -50,7 +50,7 @@ in the background.";
 /// Unmount a volume or a branch, and wait until the volume is closed
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct UmountArgs {
+pub(crate) struct UmountArgs {
     /// The mount point
     pub target: PathBuf,
     /// Detach now, even if files are open. The daemon exits when the last one is closed
@@ -62,7 +62,7 @@ pub struct UmountArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &UmountArgs) -> CommandResult {
+pub(super) fn run(args: &UmountArgs) -> CommandResult {
     if args.wait && RemoteMount::at(&args.target).is_none() {
         upload_all(&args.target)?;
     }
@@ -70,7 +70,7 @@ pub fn run(args: &UmountArgs) -> CommandResult {
 }
 
 /// Runs as the helper of umount(8).
-pub fn run_helper(call: &UmountCall) -> CodedResult<()> {
+pub(crate) fn run_helper(call: &UmountCall) -> CodedResult<()> {
     if let Some(namespace) = &call.namespace {
         enter_namespace(namespace)?;
     }

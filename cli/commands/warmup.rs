@@ -27,14 +27,14 @@ are offline. Zones below a directory are not entered: name them as well.";
 /// Download files into the local cache
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct WarmupArgs {
+pub(crate) struct WarmupArgs {
     /// Files, or directories with everything below them
     #[arg(required = true)]
     pub paths: Vec<PathBuf>,
 }
 
 /// Runs the command.
-pub fn run(args: &WarmupArgs) -> CommandResult {
+pub(super) fn run(args: &WarmupArgs) -> CommandResult {
     let (mut total, mut needed, mut capacity) = (0u64, 0u64, None);
     for path in &args.paths {
         let usage = Usage::of(path)?;

@@ -15,7 +15,7 @@ use crate::volume::NewBranch;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates the branch, or finishes what an earlier call has begun.
-pub fn ensure(server: Endpoint, wanted: &NewBranch) -> CodedResult<()> {
+pub(crate) fn ensure(server: Endpoint, wanted: &NewBranch) -> CodedResult<()> {
     let client = Client::of_endpoint(server);
     // Looking comes first, because creating would put a new branch in the place of an expired one with the pod's work.
     let branch = match find_own(&client, wanted)? {

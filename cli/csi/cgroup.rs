@@ -12,7 +12,7 @@ const PROCESSES: &str = "cgroup.procs";
 const NAME: &str = "nexus-csi";
 
 /// The tops of the hierarchies: `root` itself under cgroup v2, and otherwise its subdirectories.
-pub fn hierarchies(root: &Path) -> CodedResult<Vec<PathBuf>> {
+pub(crate) fn hierarchies(root: &Path) -> CodedResult<Vec<PathBuf>> {
     if root.join(PROCESSES).exists() {
         return Ok(vec![root.to_owned()]);
     }
@@ -32,7 +32,7 @@ pub fn hierarchies(root: &Path) -> CodedResult<Vec<PathBuf>> {
 }
 
 /// Moves this process in every hierarchy below `root`.
-pub fn leave(root: &Path) -> CodedResult<()> {
+pub(crate) fn leave(root: &Path) -> CodedResult<()> {
     for top in hierarchies(root)? {
         enter(&top).with_context(|| format!("cannot move the mount's daemon to the cgroup {}", printable(&top)))?;
     }

@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
 /// Starts the daemon with this process's own arguments, and waits until its mount responds.
-pub fn start(dir: &VolumeDir) -> CodedResult<Ready> {
+pub(crate) fn start(dir: &VolumeDir) -> CodedResult<Ready> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("nexus-fuse").args(std::env::args_os().skip(1)).arg("--daemon").arg(&dir.0);
     let ready = spawn(command, Path::new("the driver's log"))?;
@@ -93,12 +93,12 @@ fn plan(settings: &Settings, dir: &VolumeDir, volume: &Volume) -> CodedResult<Pl
 }
 
 /// Waits for the exit of a daemon whose mount is gone. It needs a signal if another mount namespace has a copy of that.
-pub fn await_exit(dir: &VolumeDir) -> CodedResult<()> {
+pub(crate) fn await_exit(dir: &VolumeDir) -> CodedResult<()> {
     if exits_within(dir, EXIT_TIMEOUT)? { Ok(()) } else { end(dir, Signal::TERM) }
 }
 
 /// Sends the daemon a signal, and waits for its exit.
-pub fn end(dir: &VolumeDir, signal: Signal) -> CodedResult<()> {
+pub(crate) fn end(dir: &VolumeDir, signal: Signal) -> CodedResult<()> {
     let Some(pid) = dir.daemon()? else { return Ok(()) };
     match kill_process(pid, signal) {
         Ok(()) | Err(Errno::SRCH) => {}
@@ -122,7 +122,7 @@ fn exits_within(dir: &VolumeDir, timeout: Duration) -> CodedResult<bool> {
 }
 
 /// The mount on a target, whether or not its daemon runs.
-pub fn mount_at(target: &Path) -> CodedResult<Option<RemoteMount>> {
+pub(crate) fn mount_at(target: &Path) -> CodedResult<Option<RemoteMount>> {
     let Some(target) = through_parent(target) else { return Ok(None) };
     match table::mount_at(&target)? {
         Some(entry) if entry.is_remote() => Ok(Some(RemoteMount { entry })),

@@ -29,7 +29,7 @@ type Request = http::Request<Incoming>;
 type Response = http::Response<tonic::body::Body>;
 
 /// What the plugin's main thread waits for.
-pub enum Event {
+pub(crate) enum Event {
     Registration(RegistrationStatus),
     SocketFailed(io::Error),
     Signal,
@@ -37,14 +37,14 @@ pub enum Event {
 
 /// The services on the plugin's socket.
 #[derive(Clone)]
-pub struct Services {
+pub(crate) struct Services {
     pub node: Arc<Node>,
     pub events: Sender<Event>,
 }
 
 impl Services {
     /// Serves connections until the socket fails.
-    pub async fn serve(self, listener: UnixListener) {
+    pub(crate) async fn serve(self, listener: UnixListener) {
         loop {
             let stream = match listener.accept().await {
                 Ok((stream, _)) => stream,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use prost::Message;
 
 #[derive(Message)]
-pub struct PluginInfo {
+pub(crate) struct PluginInfo {
     #[prost(string, tag = "1")]
     pub kind: String,
     #[prost(string, tag = "2")]
@@ -17,7 +17,7 @@ pub struct PluginInfo {
 }
 
 #[derive(Message)]
-pub struct RegistrationStatus {
+pub(crate) struct RegistrationStatus {
     #[prost(bool, tag = "1")]
     pub plugin_registered: bool,
     #[prost(string, tag = "2")]
@@ -25,7 +25,7 @@ pub struct RegistrationStatus {
 }
 
 #[derive(Message)]
-pub struct GetPluginInfoResponse {
+pub(crate) struct GetPluginInfoResponse {
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(string, tag = "2")]
@@ -33,38 +33,38 @@ pub struct GetPluginInfoResponse {
 }
 
 #[derive(Message)]
-pub struct NodeGetInfoResponse {
+pub(crate) struct NodeGetInfoResponse {
     #[prost(string, tag = "1")]
     pub node_id: String,
 }
 
 #[derive(Message)]
-pub struct NodeGetCapabilitiesResponse {
+pub(crate) struct NodeGetCapabilitiesResponse {
     #[prost(message, repeated, tag = "1")]
     pub capabilities: Vec<NodeServiceCapability>,
 }
 
 #[derive(Message)]
-pub struct NodeServiceCapability {
+pub(crate) struct NodeServiceCapability {
     #[prost(message, optional, tag = "1")]
     pub rpc: Option<Rpc>,
 }
 
 #[derive(Message)]
-pub struct Rpc {
+pub(crate) struct Rpc {
     #[prost(int32, tag = "1")]
     pub kind: i32,
 }
 
 impl Rpc {
     /// The kubelet leaves `fsGroup` to the driver.
-    pub const VOLUME_MOUNT_GROUP: Rpc = Rpc { kind: 6 };
+    pub(crate) const VOLUME_MOUNT_GROUP: Rpc = Rpc { kind: 6 };
 }
 
 /// It has no `Debug` form, which would show the token.
 #[derive(Message)]
 #[prost(skip_debug)]
-pub struct NodePublishVolumeRequest {
+pub(crate) struct NodePublishVolumeRequest {
     #[prost(string, tag = "1")]
     pub volume_id: String,
     #[prost(string, tag = "4")]
@@ -80,7 +80,7 @@ pub struct NodePublishVolumeRequest {
 }
 
 #[derive(Message)]
-pub struct VolumeCapability {
+pub(crate) struct VolumeCapability {
     /// A block volume has none.
     #[prost(message, optional, tag = "2")]
     pub mount: Option<MountVolume>,
@@ -89,7 +89,7 @@ pub struct VolumeCapability {
 }
 
 #[derive(Message)]
-pub struct MountVolume {
+pub(crate) struct MountVolume {
     #[prost(string, repeated, tag = "2")]
     pub mount_flags: Vec<String>,
     /// The pod's `fsGroup`, or empty.
@@ -98,7 +98,7 @@ pub struct MountVolume {
 }
 
 #[derive(Message)]
-pub struct AccessMode {
+pub(crate) struct AccessMode {
     #[prost(int32, tag = "1")]
     pub mode: i32,
 }
@@ -107,13 +107,13 @@ impl AccessMode {
     const SINGLE_NODE_READER_ONLY: i32 = 2;
     const MULTI_NODE_READER_ONLY: i32 = 3;
 
-    pub fn is_read_only(&self) -> bool {
+    pub(crate) fn is_read_only(&self) -> bool {
         matches!(self.mode, Self::SINGLE_NODE_READER_ONLY | Self::MULTI_NODE_READER_ONLY)
     }
 }
 
 #[derive(Message)]
-pub struct NodeUnpublishVolumeRequest {
+pub(crate) struct NodeUnpublishVolumeRequest {
     #[prost(string, tag = "1")]
     pub volume_id: String,
     #[prost(string, tag = "2")]

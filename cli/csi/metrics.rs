@@ -12,7 +12,7 @@ use crate::state::VolumeDir;
 
 /// What has happened since the plugin started.
 #[derive(Default)]
-pub struct Metrics {
+pub(crate) struct Metrics {
     pub failures: Counter,
     pub losses: Counter,
     pub remounts: Counter,
@@ -20,7 +20,7 @@ pub struct Metrics {
 
 impl Metrics {
     /// The counters and the state of the volumes, in Prometheus' text format.
-    pub fn render(&self, state_dir: &Path) -> CodedResult<String> {
+    pub(crate) fn render(&self, state_dir: &Path) -> CodedResult<String> {
         let [volumes, dead, draining, warned]: [Gauge; 4] = Default::default();
         for dir in VolumeDir::all(state_dir)? {
             volumes.inc();

@@ -25,7 +25,7 @@ use crate::volume::{Volume, is_direct};
 use crate::{branch, daemon};
 
 /// The volumes of this node.
-pub struct Node {
+pub(crate) struct Node {
     pub settings: Settings,
     pub metrics: Metrics,
     /// The targets of the calls in flight.
@@ -48,12 +48,12 @@ impl Drop for Claim<'_> {
 }
 
 impl Node {
-    pub fn new(settings: Settings) -> Node {
+    pub(crate) fn new(settings: Settings) -> Node {
         Node { settings, metrics: Metrics::default(), busy: Mutex::default(), admission: Mutex::default() }
     }
 
     /// Mounts a volume. For one that is mounted, it only passes on the token, and needs no server.
-    pub fn publish(&self, request: &NodePublishVolumeRequest) -> CodedResult<()> {
+    pub(crate) fn publish(&self, request: &NodePublishVolumeRequest) -> CodedResult<()> {
         let claim = self.claim(&request.volume_id, &request.target_path)?;
         let dir = &claim.dir;
         let volume = Volume::parse(request, claim.target.clone())?;
@@ -129,7 +129,7 @@ impl Node {
     }
 
     /// Unmounts a volume once the server has its changes. If some are lost, it fails once, after it has cleaned up.
-    pub fn unpublish(&self, request: &NodeUnpublishVolumeRequest) -> CodedResult<()> {
+    pub(crate) fn unpublish(&self, request: &NodeUnpublishVolumeRequest) -> CodedResult<()> {
         let claim = self.claim(&request.volume_id, &request.target_path)?;
         let Some(volume) = claim.dir.volume()? else { return self.remove(&claim) };
         if volume.id != request.volume_id {
@@ -203,7 +203,7 @@ impl Node {
     }
 
     /// Removes the volumes whose targets are gone, and which the kubelet therefore no longer knows.
-    pub fn remove_orphans(&self) -> CodedResult<()> {
+    pub(crate) fn remove_orphans(&self) -> CodedResult<()> {
         for dir in VolumeDir::all(&self.settings.state_dir)? {
             let Some(volume) = dir.volume()? else { continue };
             if dir.daemon()?.is_none() && mount_at(&volume.target)?.is_none() && !volume.target.exists() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use nexus_client::connect::ServerFlags;
 
 /// The name by which volumes ask for this driver.
-pub const DRIVER_NAME: &str = "csi.nexusfs";
+pub(crate) const DRIVER_NAME: &str = "csi.nexusfs";
 
 /// The settings of the plugin and its daemons. Paths are absolute.
 pub struct Settings {

@@ -31,15 +31,15 @@ const WARNING: &str = "warning";
 const MAX_PROBLEMS: usize = 20;
 
 /// The directory of one target, which need not exist.
-pub struct VolumeDir(pub PathBuf);
+pub(crate) struct VolumeDir(pub PathBuf);
 
 impl VolumeDir {
-    pub fn of(state_dir: &Path, target: &Path) -> VolumeDir {
+    pub(crate) fn of(state_dir: &Path, target: &Path) -> VolumeDir {
         VolumeDir(state_dir.join(hash(&target.to_string_lossy())))
     }
 
     /// The directories that have a volume.
-    pub fn all(state_dir: &Path) -> io::Result<Vec<VolumeDir>> {
+    pub(crate) fn all(state_dir: &Path) -> io::Result<Vec<VolumeDir>> {
         let mut all = Vec::new();
         for entry in fs::read_dir(state_dir)? {
             let path = entry?.path();
@@ -50,26 +50,26 @@ impl VolumeDir {
         Ok(all)
     }
 
-    pub fn create(&self, volume: &Volume) -> io::Result<()> {
+    pub(crate) fn create(&self, volume: &Volume) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
         self.write(VOLUME, &serde_json::to_string(volume)?)
     }
 
-    pub fn remove(&self) -> io::Result<()> {
+    pub(crate) fn remove(&self) -> io::Result<()> {
         if_present(fs::remove_dir_all(&self.0)).map(drop)
     }
 
-    pub fn volume(&self) -> io::Result<Option<Volume>> {
+    pub(crate) fn volume(&self) -> io::Result<Option<Volume>> {
         let Some(json) = self.read(VOLUME)? else { return Ok(None) };
         Ok(Some(serde_json::from_str(&json)?))
     }
 
-    pub fn log_file(&self) -> PathBuf {
+    pub(crate) fn log_file(&self) -> PathBuf {
         self.0.join("log")
     }
 
     /// The last warnings and errors in the daemon's log.
-    pub fn logged_problems(&self) -> Vec<String> {
+    pub(crate) fn logged_problems(&self) -> Vec<String> {
         let log = fs::read_to_string(self.log_file()).unwrap_or_default();
         let is_problem = |line: &&str| matches!(line.split(' ').nth(1), Some("WARN" | "ERROR"));
         let mut problems: Vec<_> = log.lines().rev().filter(is_problem).take(MAX_PROBLEMS).map(str::to_owned).collect();
@@ -77,31 +77,31 @@ impl VolumeDir {
         problems
     }
 
-    pub fn set_published(&self) -> io::Result<()> {
+    pub(crate) fn set_published(&self) -> io::Result<()> {
         self.write(PUBLISHED, "")
     }
 
-    pub fn was_published(&self) -> bool {
+    pub(crate) fn was_published(&self) -> bool {
         self.0.join(PUBLISHED).exists()
     }
 
-    pub fn warning(&self) -> io::Result<Option<String>> {
+    pub(crate) fn warning(&self) -> io::Result<Option<String>> {
         self.read(WARNING)
     }
 
-    pub fn set_warning(&self, warning: Option<&str>) -> io::Result<()> {
+    pub(crate) fn set_warning(&self, warning: Option<&str>) -> io::Result<()> {
         match warning {
             Some(text) => self.write(WARNING, text),
             None => if_present(fs::remove_file(self.0.join(WARNING))).map(drop),
         }
     }
 
-    pub fn token_file(&self) -> PathBuf {
+    pub(crate) fn token_file(&self) -> PathBuf {
         self.0.join(TOKEN)
     }
 
     /// A running daemon notices a new token by itself.
-    pub fn set_token(&self, token: &Token) -> io::Result<()> {
+    pub(crate) fn set_token(&self, token: &Token) -> io::Result<()> {
         if self.read(TOKEN)?.as_deref() == Some(token.expose()) {
             return Ok(());
         }
@@ -109,7 +109,7 @@ impl VolumeDir {
     }
 
     /// Makes this process the volume's daemon, for as long as the file is open.
-    pub fn lock(&self) -> CodedResult<File> {
+    pub(crate) fn lock(&self) -> CodedResult<File> {
         let file = File::create(self.0.join(LOCK))?;
         fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive)
             .map_err(|_| error!(Busy, "the volume has a daemon already"))?;
@@ -117,7 +117,7 @@ impl VolumeDir {
     }
 
     /// The volume's daemon, if it runs.
-    pub fn daemon(&self) -> CodedResult<Option<Pid>> {
+    pub(crate) fn daemon(&self) -> CodedResult<Option<Pid>> {
         let Some(file) = if_present(File::open(self.0.join(LOCK)))? else { return Ok(None) };
         match fcntl_getlk(&file, &Flock::from(FlockType::WriteLock))? {
             None => Ok(None),
@@ -127,22 +127,22 @@ impl VolumeDir {
         }
     }
 
-    pub fn set_loss(&self, why: &str) -> io::Result<()> {
+    pub(crate) fn set_loss(&self, why: &str) -> io::Result<()> {
         self.write(LOSS, why)
     }
 
-    pub fn take_loss(&self) -> io::Result<Option<String>> {
+    pub(crate) fn take_loss(&self) -> io::Result<Option<String>> {
         let why = self.read(LOSS)?;
         if_present(fs::remove_file(self.0.join(LOSS)))?;
         Ok(why)
     }
 
-    pub fn is_draining(&self) -> bool {
+    pub(crate) fn is_draining(&self) -> bool {
         self.0.join(DRAINING).exists()
     }
 
     /// Notes that the last changes could not be sent, and returns for how long that has been so.
-    pub fn keep_draining(&self) -> io::Result<Duration> {
+    pub(crate) fn keep_draining(&self) -> io::Result<Duration> {
         let file = File::options().append(true).create(true).open(self.0.join(DRAINING))?;
         Ok(file.metadata()?.modified()?.elapsed().unwrap_or_default())
     }
@@ -157,7 +157,7 @@ impl VolumeDir {
 }
 
 /// Turns the error for a missing file into `None`.
-pub fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(crate) fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),

@@ -24,7 +24,7 @@ const MAX_VALUE_BYTES: usize = 4096;
 
 /// One pod's volume. The plugin of a later release reads it, and compares it with what it makes of the same request.
 #[derive(PartialEq, Debug, Serialize, Deserialize)]
-pub struct Volume {
+pub(crate) struct Volume {
     pub id: String,
     pub target: PathBuf,
     /// `NAMESPACE/NAME`, for messages.
@@ -38,7 +38,7 @@ pub struct Volume {
 
 /// A branch that is created unless it exists.
 #[derive(PartialEq, Debug, Serialize, Deserialize)]
-pub struct NewBranch {
+pub(crate) struct NewBranch {
     pub name: String,
     pub directory: PathBuf,
     pub snapshot: Option<String>,
@@ -48,7 +48,7 @@ pub struct NewBranch {
 
 impl Volume {
     /// `target` is the request's path, which the caller has checked.
-    pub fn parse(request: &NodePublishVolumeRequest, target: PathBuf) -> CodedResult<Volume> {
+    pub(crate) fn parse(request: &NodePublishVolumeRequest, target: PathBuf) -> CodedResult<Volume> {
         let Some(VolumeCapability { mount: Some(mount), access_mode }) = &request.volume_capability else {
             return Err(error!(InvalidInput, "the volume must be a file system").hint("set volumeMode to Filesystem"));
         };
@@ -68,11 +68,11 @@ impl Volume {
     }
 
     /// Whether an earlier call has published this very volume. Release 0.3.0 recorded no owning group.
-    pub fn matches(&self, published: Volume) -> bool {
+    pub(crate) fn matches(&self, published: Volume) -> bool {
         *self == Volume { owning_group: self.owning_group, ..published }
     }
 
-    pub fn has_directory(&self) -> bool {
+    pub(crate) fn has_directory(&self) -> bool {
         self.options.iter().any(|option| option.starts_with("subdir="))
     }
 }
@@ -179,12 +179,12 @@ impl<'a> Attributes<'a> {
 }
 
 /// 32 hexadecimal digits that stand for a text.
-pub fn hash(text: &str) -> String {
+pub(crate) fn hash(text: &str) -> String {
     format!("{:.32}", hex::encode(digest(&SHA256, text.as_bytes())))
 }
 
 /// Whether a path is absolute, and has no `..`.
-pub fn is_direct(path: &Path) -> bool {
+pub(crate) fn is_direct(path: &Path) -> bool {
     path.is_absolute() && path.components().all(|part| part != Component::ParentDir)
 }
 

@@ -13,7 +13,7 @@ use crate::creation::Creation;
 
 /// The default profile, which also hides the mounts, data and settings of all volumes.
 #[derive(Default)]
-pub struct Baseline {
+pub(crate) struct Baseline {
     pub sandbox: Sandbox,
     /// The data directories, sockets, tokens and configuration of all volumes that can be found from here.
     pub nexus_paths: Vec<PathBuf>,
@@ -21,7 +21,7 @@ pub struct Baseline {
 }
 
 impl Baseline {
-    pub fn read() -> CodedResult<Baseline> {
+    pub(crate) fn read() -> CodedResult<Baseline> {
         let mut paths: Vec<_> = find::with_bind_mounts()?.into_iter().filter_map(|volume| volume.data).collect();
         let named = ["NEXUS_SOCKET", "NEXUS_TOKEN_FILE"].into_iter().filter_map(std::env::var_os);
         let named = named.map(PathBuf::from).chain(connect::server_flags().token_file.clone());

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use nexus_errors::{CodedResult, Context};
 
 #[derive(Clone, Debug)]
-pub struct Creation {
+pub(crate) struct Creation {
     pub path: PathBuf,
     pub is_dir: bool,
     /// The most permissions that it and its new parents get.
@@ -20,30 +20,30 @@ pub struct Creation {
 }
 
 impl Creation {
-    pub fn dir(path: PathBuf) -> Creation {
+    pub(crate) fn dir(path: PathBuf) -> Creation {
         Creation { path, is_dir: true, mode: 0o777, is_optional: false, is_exclusive: false }
     }
 
-    pub fn file(path: PathBuf) -> Creation {
+    pub(crate) fn file(path: PathBuf) -> Creation {
         Creation { is_dir: false, ..Creation::dir(path) }
     }
 
     /// Keeps other users out of it.
-    pub fn private(self) -> Creation {
+    pub(crate) fn private(self) -> Creation {
         Creation { mode: 0o700, ..self }
     }
 
     /// Creates no file through a dangling link, which an earlier command may have left.
-    pub fn exclusive(self) -> Creation {
+    pub(crate) fn exclusive(self) -> Creation {
         Creation { is_exclusive: true, ..self }
     }
 
     /// Lets the run go on if it cannot be created.
-    pub fn optional(self) -> Creation {
+    pub(crate) fn optional(self) -> Creation {
         Creation { is_optional: true, ..self }
     }
 
-    pub fn carry_out(&self) -> CodedResult<()> {
+    pub(crate) fn carry_out(&self) -> CodedResult<()> {
         match self.create() {
             Err(_) if self.is_optional => Ok(()),
             result => result.with_context(|| format!("cannot create {}", self.path.display())),

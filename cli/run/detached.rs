@@ -223,7 +223,7 @@ impl Keeper {
     }
 
     /// Creates the sandbox's socket.
-    pub fn listen(&self) -> CodedResult<Detached> {
+    pub(crate) fn listen(&self) -> CodedResult<Detached> {
         let _ = std::fs::remove_file(&self.socket);
         let _ = std::fs::remove_file(self.socket.with_extension(WARNING));
         Detached::listen(&self.socket, self.expiry)

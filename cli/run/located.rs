@@ -21,7 +21,7 @@ pub(crate) struct RunAddress {
 }
 
 impl RunAddress {
-    pub fn new(volume: &Volume, run: u64) -> RunAddress {
+    pub(crate) fn new(volume: &Volume, run: u64) -> RunAddress {
         let mount = match &volume.mount {
             _ if volume.private_folder().is_some() => None,
             Some(mount) => Some(mount.target.clone()),
@@ -30,7 +30,7 @@ impl RunAddress {
         RunAddress { run, mount: mount.map(RawPath) }
     }
 
-    pub fn locate(&self) -> CodedResult<Located> {
+    pub(crate) fn locate(&self) -> CodedResult<Located> {
         let volume = match &self.mount {
             Some(RawPath(mount)) => find::by_name(Some(mount), None)?,
             None => find::private::volume()?,

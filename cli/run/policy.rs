@@ -36,7 +36,7 @@ pub struct Options {
     pub mount_options: Vec<String>,
 }
 
-pub struct Policy {
+pub(crate) struct Policy {
     pub command: Vec<OsString>,
     /// The flags, over the profile, over the preset.
     pub rules: Rules,
@@ -88,13 +88,13 @@ impl Options {
 
 impl Policy {
     /// Reads the preset and the profile that the options name.
-    pub fn load(options: &Options, machine: &Machine) -> CodedResult<Policy> {
+    pub(crate) fn load(options: &Options, machine: &Machine) -> CodedResult<Policy> {
         let preset = options.preset.as_deref().map(Preset::load).transpose()?;
         let profile = options.profile.as_deref().map(Rules::from_file).transpose()?;
         Policy::combine(options, profile.unwrap_or_default(), preset, machine)
     }
 
-    pub fn combine(
+    pub(crate) fn combine(
         options: &Options,
         profile: Rules,
         preset: Option<Preset>,

@@ -19,7 +19,7 @@ const ABOUT: &str = "This command runs in a sandbox of `nexus-fuse run`, and can
 const MAX_LATEST: usize = 50;
 
 #[derive(Serialize, Clone, Default, PartialEq)]
-pub struct Status {
+pub(crate) struct Status {
     about: &'static str,
     rules: StartingRules,
     /// What `allow` has added since the start.
@@ -45,7 +45,7 @@ struct StartingRules {
 
 /// Something that was denied or has failed.
 #[derive(Serialize, Clone, PartialEq)]
-pub struct Denial {
+pub(crate) struct Denial {
     pub target: String,
     pub reason: String,
     /// The owner's command that allows it.
@@ -54,7 +54,7 @@ pub struct Denial {
 
 /// A server of the command that is not published.
 #[derive(Serialize, Clone, PartialEq)]
-pub struct Server {
+pub(crate) struct Server {
     pub port: u16,
     pub grant: Option<String>,
 }
@@ -62,7 +62,7 @@ pub struct Server {
 /// The latest denial of each target, newest first.
 #[derive(Serialize, Clone, Default, PartialEq)]
 #[serde(transparent)]
-pub struct Latest {
+pub(crate) struct Latest {
     denials: Vec<Denial>,
     /// How many of the first have been added since [`Latest::take_new`].
     #[serde(skip)]
@@ -70,14 +70,14 @@ pub struct Latest {
 }
 
 impl Latest {
-    pub fn add(&mut self, denial: Denial) {
+    pub(crate) fn add(&mut self, denial: Denial) {
         self.remove(&denial.target);
         self.denials.insert(0, denial);
         self.denials.truncate(MAX_LATEST);
         self.new_count = self.denials.len().min(self.new_count + 1);
     }
 
-    pub fn remove(&mut self, target: &str) {
+    pub(crate) fn remove(&mut self, target: &str) {
         let Some(index) = self.denials.iter().position(|denial| denial.target == target) else { return };
         self.denials.remove(index);
         if index < self.new_count {
@@ -85,17 +85,17 @@ impl Latest {
         }
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Denial> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Denial> {
         self.denials.iter()
     }
 
-    pub fn take_new(&mut self) -> Vec<Denial> {
+    pub(crate) fn take_new(&mut self) -> Vec<Denial> {
         self.denials.iter().take(std::mem::take(&mut self.new_count)).cloned().collect()
     }
 }
 
 /// The file of the run that this process is in. The variable would not do, because agents filter their children's.
-pub fn own_file() -> Option<&'static Path> {
+pub(crate) fn own_file() -> Option<&'static Path> {
     [FILE_IN_DEV, FILE].into_iter().map(Path::new).find(|path| path.exists())
 }
 
@@ -105,7 +105,7 @@ pub fn is_inside() -> bool {
 }
 
 impl Status {
-    pub fn new(run: &NewRun, sandbox: &Sandbox, containment: &[Containment]) -> Status {
+    pub(crate) fn new(run: &NewRun, sandbox: &Sandbox, containment: &[Containment]) -> Status {
         let scope = run.scope.clone();
         let text = |path: &PathBuf| path.display().to_string();
         let is_held = |pattern: &String| scope.holding.roles.get(pattern).is_some_and(|role| role.holds());
@@ -124,7 +124,7 @@ impl Status {
     }
 
     /// Gives a sandbox the file and its variable.
-    pub fn add_to(&self, sandbox: &mut Sandbox) {
+    pub(crate) fn add_to(&self, sandbox: &mut Sandbox) {
         // The file needs a mount point, which only a directory of the sandbox's own can get.
         let mut given = sandbox.read.iter().chain(&sandbox.write);
         let has_real_run = given.any(|path| path.canonicalize().is_ok_and(|path| path == Path::new("/run")));
@@ -133,7 +133,7 @@ impl Status {
         sandbox.status = Some(FileCopy { path, content: self.encode() });
     }
 
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         // Strings, numbers and lists always have an encoding.
         let mut bytes = serde_json::to_vec_pretty(self).unwrap_or_default();
         bytes.push(b'\n');

@@ -27,7 +27,7 @@ const MAX_VALUE_BYTES: u64 = 8 << 10;
 
 /// Returns the rules for a directory of a snapshot or branch. Its repository is consulted only on a local mount, since a
 /// server must not choose which of this machine's files it is sent.
-pub fn for_directory(volume: &Volume, dir: impl FnOnce() -> Option<DirectoryStatus>) -> ExcludesFile {
+pub(crate) fn for_directory(volume: &Volume, dir: impl FnOnce() -> Option<DirectoryStatus>) -> ExcludesFile {
     let local = (!volume.has_paths_from_root()).then(dir).flatten();
     let top = local.and_then(|dir| own_repository(&dir.directory.0));
     let of_repository = top.as_ref().map(|top| configured(Some(&top.join(".git/config"))));

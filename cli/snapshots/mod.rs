@@ -1,7 +1,7 @@
 //! What the snapshot, branch, diff and merge commands share: finding their volume, and resolving their arguments.
 
-pub mod excludes;
-pub mod zones;
+pub(crate) mod excludes;
+pub(crate) mod zones;
 
 use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt;
@@ -25,7 +25,7 @@ const NAMED_PATHS: usize = 5;
 
 /// The flags that all these commands have.
 #[derive(Args, Debug, Clone)]
-pub struct CommonArgs {
+pub(crate) struct CommonArgs {
     /// A mount point, data directory or volume name [default: the volume of the paths, else that of the current
     /// directory, else the only mount]
     #[arg(long, value_name = "VOLUME")]
@@ -37,12 +37,12 @@ pub struct CommonArgs {
 impl CommonArgs {
     /// Finds the volume: by `--mount`, the first of `paths` that is on a mount, the current directory, or the only
     /// mount.
-    pub fn volume<'a>(&self, paths: impl IntoIterator<Item = &'a Path>) -> CodedResult<Volume> {
+    pub(crate) fn volume<'a>(&self, paths: impl IntoIterator<Item = &'a Path>) -> CodedResult<Volume> {
         lookup::by_paths(self.mount.as_deref(), paths)
     }
 
     /// Finds a directory on a Nexus mount, and its volume.
-    pub fn directory(&self, path: &Path) -> CodedResult<(Volume, FileRef)> {
+    pub(crate) fn directory(&self, path: &Path) -> CodedResult<(Volume, FileRef)> {
         let dir = directory(path)?;
         Ok((self.volume([dir.path.0.as_path()])?, dir))
     }
@@ -50,7 +50,7 @@ impl CommonArgs {
 
 /// The flags that leave paths out of a diff or merge.
 #[derive(Args, Debug, Clone)]
-pub struct FilterArgs {
+pub(crate) struct FilterArgs {
     /// Leave out the paths that match this pattern, in the syntax of .gitignore. Can be repeated
     #[arg(long, value_name = "GLOB")]
     exclude: Vec<String>,
@@ -61,7 +61,7 @@ pub struct FilterArgs {
 
 impl FilterArgs {
     /// These flags and `paths`, in the form of the control protocol. `dir` finds the directory that they are about.
-    pub fn select(
+    pub(crate) fn select(
         &self,
         paths: &[PathBuf],
         volume: &Volume,
@@ -74,7 +74,7 @@ impl FilterArgs {
 }
 
 /// Identifies a directory on a Nexus mount or a server.
-pub fn directory(typed: &Path) -> CodedResult<FileRef> {
+pub(crate) fn directory(typed: &Path) -> CodedResult<FileRef> {
     if let Some((_, path)) = rooted::locate(typed) {
         return Ok(FileRef::by_path(&path));
     }
@@ -97,13 +97,13 @@ pub fn directory(typed: &Path) -> CodedResult<FileRef> {
 }
 
 /// Splits `DIR/.snapshots/NAME` into the directory and the name.
-pub fn split_snapshot_path(path: &Path) -> Option<(&Path, &OsStr)> {
+pub(crate) fn split_snapshot_path(path: &Path) -> Option<(&Path, &OsStr)> {
     let dir = path.parent().filter(|parent| parent.file_name() == Some(OsStr::new(SNAPSHOTS_DIR)))?.parent()?;
     Some((if dir.as_os_str().is_empty() { Path::new(".") } else { dir }, path.file_name()?))
 }
 
 /// Parses a name, or the path `DIR/.snapshots/NAME`.
-pub fn name(typed: &Path) -> CodedResult<NameRef> {
+pub(crate) fn name(typed: &Path) -> CodedResult<NameRef> {
     let (dir, name) = split_snapshot_path(typed).map_or((None, typed.as_os_str()), |(dir, name)| (Some(dir), name));
     let name =
         name.to_str().ok_or_else(|| error!(InvalidInput, "invalid name {}: it must be UTF-8", printable(name)))?;
@@ -111,19 +111,22 @@ pub fn name(typed: &Path) -> CodedResult<NameRef> {
 }
 
 /// The arguments that say which volume is meant: the directories of `names`, and the absolute ones of `paths`.
-pub fn hints<'a>(names: impl IntoIterator<Item = &'a NameRef>, paths: &'a [PathBuf]) -> impl Iterator<Item = &'a Path> {
+pub(crate) fn hints<'a>(
+    names: impl IntoIterator<Item = &'a NameRef>,
+    paths: &'a [PathBuf],
+) -> impl Iterator<Item = &'a Path> {
     let dirs = names.into_iter().filter_map(|name| Some(&name.dir.as_ref()?.path.0));
     dirs.chain(paths.iter().filter(|path| path.is_absolute())).map(PathBuf::as_path)
 }
 
 /// A PATH argument in the form of the control protocol.
-pub fn path_argument(typed: &Path) -> PathArgument {
+pub(crate) fn path_argument(typed: &Path) -> PathArgument {
     let absolute = rooted::locate(typed).map(|(_, path)| path).or_else(|| find::resolve_parents(typed));
     PathArgument { typed: RawPath(typed.to_owned()), absolute: absolute.map(RawPath) }
 }
 
 /// Sends a request for a diff or merge, and collects its report. `patch` receives the parts of a patch.
-pub fn ask_for_report(
+pub(crate) fn ask_for_report(
     volume: &Volume,
     ask: impl Into<Request>,
     patch: impl FnMut(&str) -> CodedResult<()>,
@@ -132,7 +135,7 @@ pub fn ask_for_report(
 }
 
 /// Sends a request whose result is streamed, and returns its report and the final reply.
-pub fn ask_with_report(
+pub(crate) fn ask_with_report(
     volume: &Volume,
     ask: impl Into<Request>,
     mut patch: impl FnMut(&str) -> CodedResult<()>,
@@ -157,7 +160,7 @@ pub fn ask_with_report(
 }
 
 /// Says on standard error which changed paths a diff or merge has left out, and which ignore rules it could not read.
-pub fn warn_of_left_out(ChangeReport { left_out, notes, .. }: &ChangeReport) {
+pub(crate) fn warn_of_left_out(ChangeReport { left_out, notes, .. }: &ChangeReport) {
     notes.iter().for_each(|note| warn(note));
     if !left_out.is_empty() {
         let total = left_out.len() as u64;
@@ -170,13 +173,13 @@ pub fn warn_of_left_out(ChangeReport { left_out, notes, .. }: &ChangeReport) {
 }
 
 /// Names the first of `total` paths.
-pub fn first_paths<'a>(paths: impl IntoIterator<Item = &'a RawPath>, total: u64) -> String {
+pub(crate) fn first_paths<'a>(paths: impl IntoIterator<Item = &'a RawPath>, total: u64) -> String {
     let named = paths.into_iter().take(NAMED_PATHS).map(|path| printable(&path.0).to_string());
     named.chain((total > NAMED_PATHS as u64).then(|| "...".to_owned())).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the directory of a snapshot, unless the caller may not see it, or the request fails.
-pub fn snapshot_directory(volume: &Volume, snapshot: &NameRef) -> Option<DirectoryStatus> {
+pub(crate) fn snapshot_directory(volume: &Volume, snapshot: &NameRef) -> Option<DirectoryStatus> {
     let mut found = volume.call(calls::snapshots_named(snapshot.name.clone())).ok()?;
     found.retain(|one| one.name == snapshot.name);
     if found.len() > 1 {
@@ -186,12 +189,12 @@ pub fn snapshot_directory(volume: &Volume, snapshot: &NameRef) -> Option<Directo
 }
 
 /// Returns the directory that a branch merges into, unless the caller may not see it, or the request fails.
-pub fn branch_directory(volume: &Volume, name: &str) -> Option<DirectoryStatus> {
+pub(crate) fn branch_directory(volume: &Volume, name: &str) -> Option<DirectoryStatus> {
     volume.call(calls::list_branches()).ok()?.into_iter().find(|branch| branch.name == name)?.parent
 }
 
 /// A directory as a table cell.
-pub fn describe(dir: &DirectoryStatus) -> String {
+pub(crate) fn describe(dir: &DirectoryStatus) -> String {
     let branch = dir.in_branch.as_ref().map(|branch| format!(" (branch {branch})")).unwrap_or_default();
     format!("{}{branch}{}", printable(&dir.directory.0), if dir.directory_deleted { " (deleted)" } else { "" })
 }

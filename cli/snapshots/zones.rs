@@ -13,7 +13,7 @@ use crate::output::{shell_word, warn};
 
 /// The zones that are mounted below some directories, by their mount points.
 #[derive(Default)]
-pub struct InnerZones(BTreeMap<PathBuf, InnerZone>);
+pub(crate) struct InnerZones(BTreeMap<PathBuf, InnerZone>);
 
 struct InnerZone {
     name: String,
@@ -25,7 +25,7 @@ struct InnerZone {
 
 impl InnerZones {
     /// Finds the zones below `dirs`, at any depth.
-    pub fn below<'a>(volume: &Volume, dirs: impl IntoIterator<Item = &'a DirectoryStatus>) -> InnerZones {
+    pub(crate) fn below<'a>(volume: &Volume, dirs: impl IntoIterator<Item = &'a DirectoryStatus>) -> InnerZones {
         let live = dirs.into_iter().filter(|dir| dir.in_branch.is_none() && !dir.directory_deleted);
         let tops: Vec<&Path> = live.map(|dir| dir.directory.0.as_path()).collect();
         let mut found = InnerZones::default();
@@ -53,7 +53,7 @@ impl InnerZones {
     }
 
     /// Keeps the zones that are in one of `paths`, or contain one. No paths stand for everything.
-    pub fn near(mut self, paths: &[PathArgument]) -> InnerZones {
+    pub(crate) fn near(mut self, paths: &[PathArgument]) -> InnerZones {
         if paths.is_empty() {
             return self;
         }
@@ -68,33 +68,33 @@ impl InnerZones {
     }
 
     /// Returns whether one of the zones is mounted at `path`.
-    pub fn has(&self, path: &Path) -> bool {
+    pub(crate) fn has(&self, path: &Path) -> bool {
         self.0.contains_key(path)
     }
 
-    pub fn warn_not_in_snapshot(&self) {
+    pub(crate) fn warn_not_in_snapshot(&self) {
         self.warn("is not in the snapshot", |path| format!("take its own with `nexus-fuse snapshot create {path}`"));
     }
 
     /// Warns about the zones that have none of `snapshots` themselves.
-    pub fn warn_without_snapshots(mut self, snapshots: &[SnapshotStatus]) {
+    pub(crate) fn warn_without_snapshots(mut self, snapshots: &[SnapshotStatus]) {
         self.0.retain(|place, _| snapshots.iter().all(|snapshot| snapshot.of.directory.0 != *place));
         self.warn("is not in the snapshots of the directories above it", |path| {
             format!("take its own with `nexus-fuse snapshot create {path}`")
         });
     }
 
-    pub fn warn_not_restored(&self) {
+    pub(crate) fn warn_not_restored(&self) {
         self.warn("is not in the snapshot, so its files are not restored", |path| {
             format!("`nexus-fuse snapshot ls {path}` lists its own snapshots")
         });
     }
 
-    pub fn warn_not_compared(&self) {
+    pub(crate) fn warn_not_compared(&self) {
         self.warn("is not compared", |path| format!("`nexus-fuse snapshot ls {path}` lists its own snapshots"));
     }
 
-    pub fn warn_not_in_branch(&self) {
+    pub(crate) fn warn_not_in_branch(&self) {
         self.warn("is empty in the branch", |path| {
             format!(
                 "`nexus-fuse run --branch` and remote clients show it read-only, and `nexus-fuse branch create {path} \
@@ -116,12 +116,12 @@ impl InnerZones {
 }
 
 /// Warns about the zones below these schedules that have none of their own.
-pub fn warn_of_unscheduled(volume: &Volume, schedules: &[ScheduleStatus]) {
+pub(crate) fn warn_of_unscheduled(volume: &Volume, schedules: &[ScheduleStatus]) {
     warn_unscheduled(InnerZones::below(volume, schedules.iter().map(|schedule| &schedule.of)), schedules);
 }
 
 /// Warns if the zone that has just been mounted at `path` is below a schedule, which does not cover it.
-pub fn warn_of_schedules_above(volume: &Volume, path: &Path) {
+pub(crate) fn warn_of_schedules_above(volume: &Volume, path: &Path) {
     let schedules = volume.call(calls::known_schedules()).unwrap_or_default();
     let mut zones = InnerZones::below(volume, schedules.iter().map(|schedule| &schedule.of));
     zones.0.retain(|place, _| place == path);

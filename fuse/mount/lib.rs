@@ -7,6 +7,6 @@ pub mod confine;
 pub mod daemon;
 pub mod monitor;
 pub mod mounting;
-pub mod nested;
+mod nested;
 pub mod remote;
 pub mod restart;

@@ -20,7 +20,7 @@ use crate::mounting::{
 };
 
 /// A [`MountSet`] as the server sees it.
-pub struct NestedMounts {
+pub(crate) struct NestedMounts {
     set: Arc<MountSet>,
     source: String,
     /// The options of the first mount.
@@ -37,7 +37,7 @@ pub(crate) struct FirstMount<'a> {
 }
 
 impl FirstMount<'_> {
-    pub fn of(mounted: &Mounted) -> FirstMount<'_> {
+    pub(crate) fn of(mounted: &Mounted) -> FirstMount<'_> {
         FirstMount { source: mounted.source(), transport: mounted.transport() }
     }
 }
@@ -64,7 +64,7 @@ impl NestedMounts {
     }
 
     /// Returns the zones of `volume`, with the settings of the first mount.
-    pub fn zones(self: &Arc<Self>, volume: Arc<Volume>) -> Arc<Zones> {
+    pub(crate) fn zones(self: &Arc<Self>, volume: Arc<Volume>) -> Arc<Zones> {
         if let Some(timeout) = self.first_options.zone_timeout {
             volume.zone_manager().set_quorum_timeout(timeout);
         }
@@ -75,7 +75,7 @@ impl NestedMounts {
     }
 
     /// Applies a remount of the plain mount to the nested mounts of `zones`.
-    pub fn remount(&self, zones: &Zones, change: &MountOptions) {
+    pub(crate) fn remount(&self, zones: &Zones, change: &MountOptions) {
         if change.within() == MountOptions::default() {
             return;
         }
@@ -191,7 +191,7 @@ pub(crate) fn plain_location(target: &Path, options: &MountOptions, fs: &Arc<Nex
 }
 
 /// Where the options of a first mount say to listen for the members of zones.
-pub fn zone_address(options: &MountOptions) -> Option<ZoneAddress> {
+pub(crate) fn zone_address(options: &MountOptions) -> Option<ZoneAddress> {
     options.listen.map(|listen| ZoneAddress { listen, advertised: options.advertise.clone() })
 }
 

@@ -78,31 +78,31 @@ pub fn finish(handler: &dyn Handler, pending: Pending, buffer: &mut [u8]) -> Opt
 }
 
 /// Calls [`Handler::call`].
-pub fn call(handler: &dyn Handler, header: &Header, operation: Operation<'_>) -> Reply {
+pub(crate) fn call(handler: &dyn Handler, header: &Header, operation: Operation<'_>) -> Reply {
     let _span = enter_span(header);
     handler.call(header, operation)
 }
 
 /// Calls [`Handler::fill`]. The returned length never exceeds `out`.
-pub fn fill(handler: &dyn Handler, header: &Header, bulk: Bulk, out: &mut [u8]) -> Result<usize, Errno> {
+pub(crate) fn fill(handler: &dyn Handler, header: &Header, bulk: Bulk, out: &mut [u8]) -> Result<usize, Errno> {
     let _span = enter_span(header);
     handler.fill(header, bulk, out).map(|filled| filled.min(out.len()))
 }
 
 /// Calls [`Handler::forget`].
-pub fn forget(handler: &dyn Handler, header: &Header, forgotten: &[Forget]) {
+pub(crate) fn forget(handler: &dyn Handler, header: &Header, forgotten: &[Forget]) {
     let _span = enter_span(header);
     handler.forget(forgotten);
 }
 
 /// Calls [`Handler::interrupt`] for the request `unique`. `header` is that of the INTERRUPT itself.
-pub fn interrupt(handler: &dyn Handler, header: &Header, unique: u64) {
+pub(crate) fn interrupt(handler: &dyn Handler, header: &Header, unique: u64) {
     let _span = enter_span(header);
     handler.interrupt(unique);
 }
 
 /// Logs a malformed request, and returns the reply to it.
-pub fn reject(header: &Header, error: ParseError) -> Reply {
+pub(crate) fn reject(header: &Header, error: ParseError) -> Reply {
     tracing::error!("malformed FUSE request {} ({}): {error}", header.unique, header.name());
     Reply::Error(Errno::EPROTO)
 }

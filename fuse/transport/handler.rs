@@ -12,14 +12,13 @@ pub struct Errno(i32);
 
 #[allow(missing_docs, reason = "the names are those of errno(3)")]
 impl Errno {
-    pub const EIO: Errno = Errno(libc::EIO);
+    pub(crate) const EIO: Errno = Errno(libc::EIO);
     pub const EINVAL: Errno = Errno(libc::EINVAL);
     pub const ENOENT: Errno = Errno(libc::ENOENT);
     pub const ENOSYS: Errno = Errno(libc::ENOSYS);
     pub const ENOTTY: Errno = Errno(libc::ENOTTY);
     pub const EPROTO: Errno = Errno(libc::EPROTO);
-    pub const EOVERFLOW: Errno = Errno(libc::EOVERFLOW);
-    pub const ERANGE: Errno = Errno(libc::ERANGE);
+    pub(crate) const EOVERFLOW: Errno = Errno(libc::EOVERFLOW);
 }
 
 impl Errno {

@@ -30,11 +30,11 @@ pub use protocol::attr::{Attr, Entry, FsStat, Time};
 pub use protocol::file_attr::{FileAttr, FileAttrFormat};
 pub use protocol::init::Settings;
 pub use protocol::listing::{Listing, ListingEntry};
-pub use protocol::operation::{
-    Bulk, CopyRange, Fallocate, FileLock, LockRequest, Operation, SetAttr, SetTime, XattrSet,
-};
+pub use protocol::operation::{Bulk, CopyRange, FileLock, LockRequest, Operation, SetAttr, SetTime, XattrSet};
 pub use protocol::reply::{Opened, Reply};
-pub use protocol::request::{Forget, Header, ParseError};
+#[cfg(test)]
+use protocol::request::ParseError;
+pub use protocol::request::{Forget, Header};
 pub use session::{Choice, SavedSession, Session, SessionError, Transport};
 
 /// Internals for the fuzz targets. Not a stable API.

@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::sys::request_short_time_slice;
 
 /// Temporary workers exit only while this many others are idle: one to take a request, and a spare.
-pub const MIN_IDLE_THREADS: usize = 2;
+pub(crate) const MIN_IDLE_THREADS: usize = 2;
 
 /// A thread that was needed at any point stays for at least this long. Blocking requests come in bursts, and starting a
 /// thread costs more than most of them.
@@ -30,7 +30,7 @@ const SMALL_REQUEST_BYTES: usize = 16 << 10;
 
 /// The thread accounting of one request queue.
 #[derive(Debug)]
-pub struct WorkerPool {
+pub(crate) struct WorkerPool {
     threads: AtomicUsize,
     busy: AtomicUsize,
     /// The thread limit while the queue is not stalled.
@@ -56,7 +56,7 @@ struct Round {
 }
 
 /// A request that a worker is handling.
-pub struct Work {
+pub(crate) struct Work {
     /// Too few threads are idle, and the limit allows another one.
     needs_worker: bool,
     /// The pool has reached its normal limit, so a watchdog must check whether it stalls.
@@ -74,7 +74,7 @@ struct Window {
 
 impl WorkerPool {
     /// Creates a pool of at most `max_threads` threads that tries to keep `spare` of them idle.
-    pub fn new(max_threads: usize, spare: usize) -> WorkerPool {
+    pub(crate) fn new(max_threads: usize, spare: usize) -> WorkerPool {
         WorkerPool {
             threads: AtomicUsize::new(0),
             busy: AtomicUsize::new(0),
@@ -90,34 +90,34 @@ impl WorkerPool {
     }
 
     /// The thread limit while the queue is not stalled.
-    pub fn normal_limit(&self) -> usize {
+    pub(crate) fn normal_limit(&self) -> usize {
         self.normal_limit
     }
 
     /// Whether any thread has a slot.
-    pub fn has_threads(&self) -> bool {
+    pub(crate) fn has_threads(&self) -> bool {
         self.threads.load(Ordering::Acquire) > 0
     }
 
     /// Whether any thread is handling a request.
-    pub fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.busy.load(Ordering::Acquire) > 0
     }
 
     /// Reserves a slot for another thread. Returns the previous number of threads, or `None` at the limit.
-    pub fn join(&self) -> Option<usize> {
+    pub(crate) fn join(&self) -> Option<usize> {
         let more = |threads| (threads < self.limit.load(Ordering::Acquire)).then_some(threads + 1);
         self.threads.try_update(Ordering::AcqRel, Ordering::Acquire, more).ok()
     }
 
     /// Releases a thread's slot.
-    pub fn leave(&self) {
+    pub(crate) fn leave(&self) {
         self.threads.fetch_sub(1, Ordering::AcqRel);
     }
 
     /// Releases a thread's slot and returns `true` if the pool is above its limit, or if `keep` other threads would
     /// remain idle even at the recent peak load.
-    pub fn leave_if_idle(&self, keep: usize, now: Instant) -> bool {
+    pub(crate) fn leave_if_idle(&self, keep: usize, now: Instant) -> bool {
         let fewer = |threads: usize| (threads > self.limit.load(Ordering::Acquire)).then(|| threads - 1);
         if self.threads.try_update(Ordering::AcqRel, Ordering::Acquire, fewer).is_ok() {
             return true;
@@ -163,7 +163,7 @@ impl WorkerPool {
     }
 
     /// Records that a thread has finished a request.
-    pub fn end(&self, work: Work) {
+    pub(crate) fn end(&self, work: Work) {
         self.busy.fetch_sub(1, Ordering::AcqRel);
         if work.bytes >= SMALL_REQUEST_BYTES {
             self.request_bytes.fetch_sub(work.bytes, Ordering::Relaxed);
@@ -203,7 +203,7 @@ impl WorkerPool {
 }
 
 /// A transport's request queue, served by a [`WorkerPool`].
-pub trait Queue: Send + Sync + Sized + 'static {
+pub(crate) trait Queue: Send + Sync + Sized + 'static {
     /// The queue's thread accounting.
     fn pool(&self) -> &WorkerPool;
 
@@ -242,7 +242,7 @@ pub trait Queue: Send + Sync + Sized + 'static {
 
 /// Tracks the running threads of a session, and the first error of any of them.
 #[derive(Debug, Default)]
-pub struct ThreadGroup {
+pub(crate) struct ThreadGroup {
     state: Mutex<GroupState>,
     ended: Condvar,
 }
@@ -255,7 +255,7 @@ struct GroupState {
 
 impl ThreadGroup {
     /// Starts a thread that belongs to the group until `work` returns or panics.
-    pub fn spawn(
+    pub(crate) fn spawn(
         self: &Arc<Self>,
         name: String,
         work: impl FnOnce() -> io::Result<()> + Send + 'static,
@@ -275,18 +275,18 @@ impl ThreadGroup {
     }
 
     /// Counts one more thread until the result is dropped.
-    pub fn hold(self: &Arc<Self>) -> ThreadGuard {
+    pub(crate) fn hold(self: &Arc<Self>) -> ThreadGuard {
         self.state.lock().threads += 1;
         ThreadGuard(Arc::clone(self))
     }
 
     /// Whether any thread is still running.
-    pub fn is_alive(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         self.state.lock().threads > 0
     }
 
     /// Waits until all threads have exited. Returns the first error.
-    pub fn wait(&self) -> Result<(), String> {
+    pub(crate) fn wait(&self) -> Result<(), String> {
         let mut state = self.state.lock();
         while state.threads > 0 {
             self.ended.wait(&mut state);
@@ -296,7 +296,7 @@ impl ThreadGroup {
 }
 
 /// Counts one thread until it is dropped, which also happens if the thread fails to start.
-pub struct ThreadGuard(Arc<ThreadGroup>);
+pub(crate) struct ThreadGuard(Arc<ThreadGroup>);
 
 impl Drop for ThreadGuard {
     fn drop(&mut self) {

@@ -120,7 +120,7 @@ const MODULE: &str = "/sys/module/fuse";
 const ENABLE_URING: &str = "/sys/module/fuse/parameters/enable_uring";
 
 /// State shared by all threads of a session.
-pub struct Shared {
+pub(crate) struct Shared {
     pub handler: Arc<dyn Handler>,
     pub device: Arc<OwnedFd>,
     pub negotiated: Negotiated,

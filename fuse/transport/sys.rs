@@ -14,7 +14,7 @@ const CLONE: rustix::ioctl::Opcode = rustix::ioctl::opcode::read::<u32>(229, 0);
 
 /// Attaches `new`, a freshly opened `/dev/fuse`, to the same connection as `of`.
 #[allow(unsafe_code, reason = "the ioctl has no safe wrapper")]
-pub fn clone_device(new: &OwnedFd, of: &OwnedFd) -> io::Result<()> {
+pub(crate) fn clone_device(new: &OwnedFd, of: &OwnedFd) -> io::Result<()> {
     let mut source = of.as_raw_fd() as u32;
     // SAFETY: the ioctl reads a u32, the descriptor number, through its argument.
     let request = unsafe { rustix::ioctl::Updater::<CLONE, u32>::new(&mut source) };
@@ -25,7 +25,7 @@ pub fn clone_device(new: &OwnedFd, of: &OwnedFd) -> io::Result<()> {
 /// Makes the blocking system call of a thread of this process fail with EINTR. It uses SIGURG, which is ignored by
 /// default.
 #[allow(unsafe_code, reason = "the system calls have no safe wrapper")]
-pub fn interrupt_thread(thread: rustix::thread::Pid) {
+pub(crate) fn interrupt_thread(thread: rustix::thread::Pid) {
     extern "C" fn ignore(_: libc::c_int) {}
     // SAFETY: all zeros is a valid action, without SA_RESTART, and the handler does nothing. tgkill(2) takes only numbers.
     unsafe {
@@ -45,7 +45,7 @@ const SLICE_NS: u64 = 100_000;
 /// on a fully loaded machine those threads would otherwise wait several milliseconds for another process's slice to
 /// end.
 #[allow(unsafe_code, reason = "the system call has no safe wrapper")]
-pub fn request_short_time_slice() -> io::Result<()> {
+pub(crate) fn request_short_time_slice() -> io::Result<()> {
     let attributes = libc::sched_attr { sched_runtime: SLICE_NS, ..scheduling()? };
     // SAFETY: Linux only reads the structure, which holds its own size. Pid 0 is the calling thread.
     match unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } {
@@ -73,7 +73,7 @@ static HUGE_BUFFERS: AtomicUsize = AtomicUsize::new(0);
 /// A page-aligned buffer at a fixed address, which Linux may read and write while a ring exists. Only the pages that
 /// are touched use memory.
 #[derive(Debug)]
-pub struct Pages {
+pub(crate) struct Pages {
     start: NonNull<u8>,
     len: usize,
     /// The address and length of the whole mapping, which exceeds `len` if the start was aligned to a huge page.
@@ -88,7 +88,7 @@ unsafe impl Send for Pages {}
 #[allow(unsafe_code, reason = "manages its own memory mapping")]
 impl Pages {
     /// Maps `len` zeroed bytes.
-    pub fn new(len: usize) -> io::Result<Pages> {
+    pub(crate) fn new(len: usize) -> io::Result<Pages> {
         // Map extra space, so that the buffer can start on a huge page boundary and own its last huge page.
         let mapped =
             if len > HUGE_PAGE_BYTES / 4 { len.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES } else { len };
@@ -116,13 +116,13 @@ impl Pages {
 
     /// The contents. Linux does not access them while the owner does: a completion hands the buffer to the owner, and a
     /// submission hands it back.
-    pub fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &[u8] {
         // SAFETY: the memory stays mapped while `self` lives, and starts out zeroed.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len) }
     }
 
     /// The contents, for writing.
-    pub fn bytes_mut(&mut self) -> &mut [u8] {
+    pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         // SAFETY: the memory is mapped and initialised, and `&mut self` makes the borrow exclusive.
         unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.len) }
     }
@@ -131,7 +131,7 @@ impl Pages {
     ///
     /// A disk fills a huge page in a single transfer, in a quarter of the time that the same amount of small pages
     /// takes.
-    pub fn use_huge_pages(&mut self) {
+    pub(crate) fn use_huge_pages(&mut self) {
         let another = |count| (count < MAX_HUGE_BUFFERS).then_some(count + 1);
         if self.uses_huge_pages
             || self.mapping.1 == self.len
@@ -146,12 +146,12 @@ impl Pages {
     }
 
     /// Whether huge pages have been requested for this buffer. Linux may have had none available.
-    pub fn uses_huge_pages(&self) -> bool {
+    pub(crate) fn uses_huge_pages(&self) -> bool {
         self.uses_huge_pages
     }
 
     /// Returns the memory to the system, which zeroes the buffer.
-    pub fn release(&mut self) {
+    pub(crate) fn release(&mut self) {
         self.advise(Advice::LinuxDontNeed);
         if std::mem::take(&mut self.uses_huge_pages) {
             self.advise(Advice::LinuxNoHugepage);

@@ -9,20 +9,20 @@ use nexus_history::rules::git::objects::{HashKind, ObjectKind};
 
 const MAX_RECORDS: usize = 16;
 
-pub struct Record<'a> {
+pub(crate) struct Record<'a> {
     /// From 0 to 7, like the type of an entry in a pack.
     pub code: u8,
     pub data: &'a [u8],
 }
 
 impl Record<'_> {
-    pub fn kind(&self) -> Option<ObjectKind> {
+    pub(crate) fn kind(&self) -> Option<ObjectKind> {
         ObjectKind::ALL.into_iter().find(|kind| *kind as u8 == self.code)
     }
 }
 
 /// Returns an input with these records for each hash function.
-pub fn encode(records: &[Record<'_>]) -> Vec<Vec<u8>> {
+pub(crate) fn encode(records: &[Record<'_>]) -> Vec<Vec<u8>> {
     let mut inputs = vec![vec![0], vec![1]];
     for input in &mut inputs {
         for record in records {
@@ -34,7 +34,7 @@ pub fn encode(records: &[Record<'_>]) -> Vec<Vec<u8>> {
 }
 
 /// The first byte selects the hash function. Each record is a code, a length and that many bytes.
-pub fn decode(mut input: &[u8]) -> (HashKind, Vec<Record<'_>>) {
+pub(crate) fn decode(mut input: &[u8]) -> (HashKind, Vec<Record<'_>>) {
     let hash = if input.split_off_first() == Some(&1) { HashKind::Sha256 } else { HashKind::Sha1 };
     let mut records = Vec::new();
     while let [code, len, rest @ ..] = input
@@ -47,7 +47,7 @@ pub fn decode(mut input: &[u8]) -> (HashKind, Vec<Record<'_>>) {
     (hash, records)
 }
 
-pub fn compress(data: &[u8]) -> Vec<u8> {
+pub(crate) fn compress(data: &[u8]) -> Vec<u8> {
     let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
     encoder.write_all(data).unwrap();
     encoder.finish().unwrap()

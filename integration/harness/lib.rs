@@ -19,7 +19,7 @@ pub mod remote;
 pub mod s3;
 pub mod scratch;
 pub mod servers;
-pub mod snapshotter;
+mod snapshotter;
 pub mod status;
 pub mod tool;
 pub mod transport;

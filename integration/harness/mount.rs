@@ -140,7 +140,7 @@ impl Mount {
     }
 
     /// The program under test, with the daemon's environment and in its network namespace.
-    pub fn program_in_network(&self) -> Tool {
+    pub(crate) fn program_in_network(&self) -> Tool {
         let Some(namespace) = &self.network else { return self.program() };
         let tool = Tool::new("nsenter").arg(format!("--net={}", namespace.display())).arg(&self.binary);
         self.environment.iter().fold(tool, |tool, (name, value)| tool.env(name, value))
@@ -272,7 +272,7 @@ impl Mount {
     }
 
     /// Unmounts the branch at `point`, and removes it.
-    pub fn remove_branch(&self, name: &str, point: &Path) -> Check {
+    pub(crate) fn remove_branch(&self, name: &str, point: &Path) -> Check {
         self.program().arg("umount").arg(point).ok()?;
         self.program().within(&self.point).args(["branch", "rm", name]).ok().map(drop)
     }

@@ -14,14 +14,14 @@ const INTERVAL: Duration = Duration::from_millis(50);
 const KEPT: u64 = 3;
 
 /// A thread that runs the snapshot commands. It ends soon after this is dropped.
-pub struct Snapshotter {
+pub(crate) struct Snapshotter {
     stop: Sender<()>,
     thread: JoinHandle<Check<u64>>,
 }
 
 impl Snapshotter {
     /// Starts with the snapshot numbered `first`. Those before it must be as an earlier snapshotter left them.
-    pub fn start(binary: &Path, dir: &Path, first: u64) -> Snapshotter {
+    pub(crate) fn start(binary: &Path, dir: &Path, first: u64) -> Snapshotter {
         let (binary, dir, (stop, stopped)) = (binary.to_owned(), dir.to_owned(), mpsc::channel());
         let thread = thread::spawn(move || {
             let command = || Tool::new(&binary).within(&dir).arg("snapshot");
@@ -41,7 +41,7 @@ impl Snapshotter {
     }
 
     /// Fails if a command has failed. Returns the number of the next snapshot.
-    pub fn stop(self) -> Check<u64> {
+    pub(crate) fn stop(self) -> Check<u64> {
         drop(self.stop);
         let ended = self.thread.join().map_err(|_| Stop::Failed("the snapshot thread panicked".to_owned()))?;
         ended.during("taking and removing snapshots")

@@ -184,7 +184,7 @@ pub fn store_counter(mount: &Mount, name: &str) -> Check<u64> {
 }
 
 /// The volume's zones, except those in the trash.
-pub fn zones(mount: &Mount) -> Check<ZoneList> {
+pub(crate) fn zones(mount: &Mount) -> Check<ZoneList> {
     zone_query(mount, &["ls"])
 }
 

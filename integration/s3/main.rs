@@ -2,6 +2,7 @@
 //!
 //! The access key and the secret key are both `nexus-test`; [`rules`] lists the errors that it simulates. It exits when
 //! its standard input closes, so it never outlives a test. DELAY_MS delays each request, to simulate latency.
+#![allow(unreachable_pub, reason = "a program has no API")]
 
 mod files;
 mod rules;

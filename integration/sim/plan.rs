@@ -16,7 +16,7 @@ use crate::run::Job;
 
 /// What the programs of a member can do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Work {
+pub(crate) enum Work {
     SaveDocument,
     CopyLargeFile,
     Delete,
@@ -37,7 +37,7 @@ pub enum Work {
 
 /// How the programs behave.
 #[derive(Clone, Debug)]
-pub struct Habits {
+pub(crate) struct Habits {
     /// How often each kind of work is done, relative to the others. Some kinds are missing.
     pub weights: Vec<(Work, u32)>,
     /// The longest time between two pieces of a program's work.
@@ -55,7 +55,7 @@ pub struct Habits {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub enum Mishap {
+pub(crate) enum Mishap {
     Fault(Fault),
     /// All members lose power at once.
     Blackout,
@@ -66,7 +66,7 @@ pub enum Mishap {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Event {
+pub(crate) struct Event {
     /// Its position in the seed's whole plan.
     pub number: usize,
     /// From the start of the workload.
@@ -76,7 +76,7 @@ pub struct Event {
 }
 
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub(crate) struct Plan {
     pub seed: u64,
     pub setup: Setup,
     pub habits: Habits,
@@ -86,7 +86,7 @@ pub struct Plan {
 }
 
 /// Chooses the scheduler's and the kernel's thresholds. They apply to scenarios too.
-pub fn machine_settings(seed: u64) -> nexus_sim_os::Settings {
+pub(crate) fn machine_settings(seed: u64) -> nexus_sim_os::Settings {
     let random = &mut stream(seed, 0);
     nexus_sim_os::Settings {
         seed,
@@ -99,15 +99,15 @@ pub fn machine_settings(seed: u64) -> nexus_sim_os::Settings {
 }
 
 /// One of a seed's independent sequences of random numbers.
-pub fn stream(seed: u64, number: u64) -> Rng {
+pub(crate) fn stream(seed: u64, number: u64) -> Rng {
     Rng::with_seed(Rng::with_seed(seed).u64(..) ^ Rng::with_seed(!number).u64(..))
 }
 
-pub fn pick<T: Copy>(random: &mut Rng, choices: &[T]) -> T {
+pub(crate) fn pick<T: Copy>(random: &mut Rng, choices: &[T]) -> T {
     choices[random.usize(..choices.len())]
 }
 
-pub fn up_to(random: &mut Rng, limit: Duration) -> Duration {
+pub(crate) fn up_to(random: &mut Rng, limit: Duration) -> Duration {
     Duration::from_micros(random.u64(..=limit.as_micros() as u64))
 }
 
@@ -120,7 +120,7 @@ fn seconds(count: u64) -> Duration {
 }
 
 impl Plan {
-    pub fn of(job: &Job) -> Plan {
+    pub(crate) fn of(job: &Job) -> Plan {
         let random = &mut stream(job.seed, 1);
         let setup = draw_setup(random);
         let mut plan = Plan {

@@ -17,11 +17,11 @@ use crate::{scenarios, workload};
 const REAL_TIME_LIMIT: Duration = Duration::from_secs(600);
 const SIMULATED_TIME_LIMIT: Duration = Duration::from_secs(2 * 3600);
 /// If this variable is 1, the members log at the debug level.
-pub const DEBUG_VARIABLE: &str = "NEXUS_SIM_DEBUG";
+pub(crate) const DEBUG_VARIABLE: &str = "NEXUS_SIM_DEBUG";
 
 /// All that decides a run.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
-pub struct Job {
+pub(crate) struct Job {
     pub seed: u64,
     /// The scripted scenario to play instead of the seed's plan.
     pub scenario: Option<String>,
@@ -31,7 +31,7 @@ pub struct Job {
 
 /// What a run can find to be wrong.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Check {
+pub(crate) enum Check {
     /// Acknowledged text is in its file, in a conflict copy, or where `status` points.
     Acknowledged,
     /// A backup restores to a state that the files had.
@@ -51,14 +51,14 @@ pub enum Check {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Violation {
+pub(crate) struct Violation {
     pub check: Check,
     pub message: String,
 }
 
 /// What a run prints in the end.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Verdict {
+pub(crate) struct Verdict {
     pub trace_hash: u64,
     pub simulated: Duration,
     pub violation: Option<Violation>,
@@ -83,7 +83,7 @@ macro_rules! require {
 pub(crate) use {require, violation};
 
 /// The results of steps that no fault can excuse.
-pub trait Required<T> {
+pub(crate) trait Required<T> {
     /// Ends the run as a failure of [`Check::Scenario`] if the step `what` has failed.
     fn required(self, what: &str) -> T;
 }
@@ -95,7 +95,7 @@ impl<T, E: fmt::Display> Required<T> for Result<T, E> {
 }
 
 /// Plays a job, and ends the process.
-pub fn play(job: &Job) -> ! {
+pub(crate) fn play(job: &Job) -> ! {
     std::panic::set_hook(Box::new(|panic| {
         eprintln!("{panic}");
         os::exit(101);
@@ -116,7 +116,7 @@ pub fn play(job: &Job) -> ! {
     end(None)
 }
 
-pub fn end(violation: Option<Violation>) -> ! {
+pub(crate) fn end(violation: Option<Violation>) -> ! {
     if let Some(violation) = &violation {
         tracing::error!("{}", violation.message);
     }

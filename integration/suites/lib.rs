@@ -3,6 +3,7 @@
 //! There are two ways to run them, both as root. `cargo nextest run --workspace` runs the [`matrix`] of suites and
 //! configurations, as `scripts/test` does. The `nexus-suite` program runs one suite in any configuration, with any
 //! seed or duration.
+#![allow(unreachable_pub, reason = "the suites have no API")]
 
 mod agents;
 mod attach;

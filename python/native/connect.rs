@@ -20,7 +20,7 @@ use crate::worker::run_interruptibly;
 /// The arguments of `nexusfs.connect`. The environment supplies what they leave out, as it does for the commands.
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
-pub struct ConnectArguments {
+pub(crate) struct ConnectArguments {
     address: Option<String>,
     token: Option<String>,
     token_file: Option<PathArgument>,
@@ -30,13 +30,13 @@ pub struct ConnectArguments {
 }
 
 #[pyfunction]
-pub fn open(py: Python<'_>, data_dir: PathArgument) -> PyResult<NativeFs> {
+pub(crate) fn open(py: Python<'_>, data_dir: PathArgument) -> PyResult<NativeFs> {
     // The volume opens further files later, when the program may have another working directory.
     start(py, move || Fs::open(std::path::absolute(data_dir)?))
 }
 
 #[pyfunction]
-pub fn connect(py: Python<'_>, arguments: ConnectArguments) -> PyResult<NativeFs> {
+pub(crate) fn connect(py: Python<'_>, arguments: ConnectArguments) -> PyResult<NativeFs> {
     start(py, move || Fs::connect_to(&arguments.endpoint()?, &arguments.options()?))
 }
 

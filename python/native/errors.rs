@@ -20,7 +20,7 @@ struct Arguments<'a> {
 }
 
 /// Returns the exception for a call on up to two `paths`.
-pub fn exception(py: Python<'_>, error: io::Error, paths: &[&Path]) -> PyErr {
+pub(crate) fn exception(py: Python<'_>, error: io::Error, paths: &[&Path]) -> PyErr {
     let errno = error.raw_os_error();
     let make = || {
         let error = match errno {

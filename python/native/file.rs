@@ -17,7 +17,7 @@ use crate::path::PathArgument;
 use crate::results;
 
 /// The most bytes that one call transfers. Signal handlers run between calls.
-pub const CHUNK_BYTES: usize = 1 << 20;
+pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 
 thread_local! {
     /// The memory of this thread's last read, which need not be allocated and cleared again. At most a chunk.
@@ -37,13 +37,13 @@ impl Resource for Mutex<File> {
 }
 
 #[pyclass(frozen, name = "File", module = "nexusfs._native")]
-pub struct NativeFile {
+pub(crate) struct NativeFile {
     handle: Handle<Mutex<File>>,
     path: PathArgument,
 }
 
 impl NativeFile {
-    pub fn new(handle: Handle<Mutex<File>>, path: PathArgument) -> NativeFile {
+    pub(crate) fn new(handle: Handle<Mutex<File>>, path: PathArgument) -> NativeFile {
         NativeFile { handle, path }
     }
 

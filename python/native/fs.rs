@@ -76,12 +76,12 @@ struct MergeArguments {
 }
 
 #[pyclass(frozen, name = "Fs", module = "nexusfs._native")]
-pub struct NativeFs {
+pub(crate) struct NativeFs {
     handle: Handle<Fs>,
 }
 
 impl NativeFs {
-    pub fn new(handle: Handle<Fs>) -> NativeFs {
+    pub(crate) fn new(handle: Handle<Fs>) -> NativeFs {
         NativeFs { handle }
     }
 

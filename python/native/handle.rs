@@ -13,7 +13,7 @@ use crate::errors::exception;
 use crate::worker::run_interruptibly;
 
 /// What a [`Handle`] holds.
-pub trait Resource: Send + Sync + 'static {
+pub(crate) trait Resource: Send + Sync + 'static {
     /// What messages call it.
     const NAME: &str;
 
@@ -26,7 +26,7 @@ pub trait Resource: Send + Sync + 'static {
 
 /// How long a call takes if nothing hangs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Length {
+pub(crate) enum Length {
     /// About as long as a system call. On local disks, that is less than handing it to another thread.
     Short,
     /// It grows with the number of files.
@@ -34,14 +34,14 @@ pub enum Length {
 }
 
 /// The volume or connection that handles belong to.
-pub struct Source {
+pub(crate) struct Source {
     /// Whether no call waits for a network.
     is_local: bool,
     volume_lock: Option<std::fs::File>,
 }
 
 impl Source {
-    pub fn of(fs: &Fs) -> io::Result<Source> {
+    pub(crate) fn of(fs: &Fs) -> io::Result<Source> {
         let Some(volume) = fs.volume() else { return Ok(Source { is_local: false, volume_lock: None }) };
         let is_local = volume.identity().cloud.is_none()
             && volume.store_manager().added().is_empty()
@@ -58,14 +58,14 @@ impl Drop for Source {
 }
 
 /// A resource with its source.
-pub struct Opened<T> {
+pub(crate) struct Opened<T> {
     // Fields drop in this order, so a volume is closed before it is unlocked.
     pub resource: T,
     pub source: Arc<Source>,
 }
 
 /// A resource that any number of Python threads use.
-pub struct Handle<T> {
+pub(crate) struct Handle<T> {
     /// Locked only briefly, and never across a fork, because both need the GIL.
     opened: Mutex<Option<Arc<Opened<T>>>>,
     /// The process that has the resource's threads.
@@ -73,12 +73,12 @@ pub struct Handle<T> {
 }
 
 impl<T: Resource> Handle<T> {
-    pub fn new(opened: Opened<T>) -> Handle<T> {
+    pub(crate) fn new(opened: Opened<T>) -> Handle<T> {
         Handle { opened: Mutex::new(Some(Arc::new(opened))), pid: process::id() }
     }
 
     /// Runs `work` without the GIL. An error names `paths`.
-    pub fn call<R: Send + 'static>(
+    pub(crate) fn call<R: Send + 'static>(
         &self,
         py: Python<'_>,
         length: Length,
@@ -91,7 +91,7 @@ impl<T: Resource> Handle<T> {
 
     /// Runs `look`, which must not wait, unless the resource is closed. It keeps the GIL, so that a background thread
     /// can neither delay `close` nor be inside the call when the interpreter exits.
-    pub fn peek<R>(&self, look: impl FnOnce(&T) -> Option<R>) -> Option<R> {
+    pub(crate) fn peek<R>(&self, look: impl FnOnce(&T) -> Option<R>) -> Option<R> {
         if self.is_inherited() {
             return None;
         }
@@ -99,7 +99,7 @@ impl<T: Resource> Handle<T> {
     }
 
     /// Opens another resource of the same volume or connection.
-    pub fn open<R: Resource>(
+    pub(crate) fn open<R: Resource>(
         &self,
         py: Python<'_>,
         length: Length,
@@ -111,7 +111,7 @@ impl<T: Resource> Handle<T> {
     }
 
     /// Does nothing the second time, or in a forked process.
-    pub fn close(&self, py: Python<'_>, length: Length, paths: &[&Path]) -> PyResult<()> {
+    pub(crate) fn close(&self, py: Python<'_>, length: Length, paths: &[&Path]) -> PyResult<()> {
         let Some(opened) = self.opened.lock().take_if(|_| !self.is_inherited()) else { return Ok(()) };
         let close = |opened: Arc<Opened<T>>| match Arc::try_unwrap(opened) {
             Ok(last) => last.resource.close(),
@@ -131,7 +131,7 @@ impl<T: Resource> Handle<T> {
 }
 
 impl<T> Handle<T> {
-    pub fn is_inherited(&self) -> bool {
+    pub(crate) fn is_inherited(&self) -> bool {
         self.pid != process::id()
     }
 }

@@ -10,7 +10,7 @@ use pyo3::sync::PyOnceLock;
 
 /// A `str`, `bytes` or path-like object. In a `str`, lone surrogates stand for the bytes that are not UTF-8.
 #[derive(Clone)]
-pub struct PathArgument(Arc<Path>);
+pub(crate) struct PathArgument(Arc<Path>);
 
 impl FromPyObject<'_, '_> for PathArgument {
     type Error = PyErr;

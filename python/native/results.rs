@@ -24,7 +24,7 @@ macro_rules! instance {
     }};
 }
 
-pub fn stat<'py>(py: Python<'py>, metadata: &Metadata) -> Object<'py> {
+pub(crate) fn stat<'py>(py: Python<'py>, metadata: &Metadata) -> Object<'py> {
     instance!(
         py,
         Stat {
@@ -41,19 +41,19 @@ pub fn stat<'py>(py: Python<'py>, metadata: &Metadata) -> Object<'py> {
     )
 }
 
-pub fn entry<'py>(py: Python<'py>, path: &Path, metadata: &Metadata) -> Object<'py> {
+pub(crate) fn entry<'py>(py: Python<'py>, path: &Path, metadata: &Metadata) -> Object<'py> {
     instance!(py, DirEntry { name: path.file_name(), path: path.as_os_str(), stat: stat(py, metadata)? })
 }
 
-pub fn saved<'py>(py: Python<'py>, saved: &Saved) -> Object<'py> {
+pub(crate) fn saved<'py>(py: Python<'py>, saved: &Saved) -> Object<'py> {
     instance!(py, Saved { name: &saved.name, created: saved.created })
 }
 
-pub fn restored<'py>(py: Python<'py>, report: &RestoreReport) -> Object<'py> {
+pub(crate) fn restored<'py>(py: Python<'py>, report: &RestoreReport) -> Object<'py> {
     instance!(py, Restored { changed: report.changed, undo: &report.undo })
 }
 
-pub fn changes<'py>(py: Python<'py>, all: &Changes) -> Object<'py> {
+pub(crate) fn changes<'py>(py: Python<'py>, all: &Changes) -> Object<'py> {
     instance!(
         py,
         Changes {

@@ -69,7 +69,10 @@ impl Worker {
 }
 
 /// Runs `work` without the GIL. Fails if a signal handler raises an exception first.
-pub fn run_interruptibly<T: Send + 'static>(py: Python<'_>, work: impl FnOnce() -> T + Send + 'static) -> PyResult<T> {
+pub(crate) fn run_interruptibly<T: Send + 'static>(
+    py: Python<'_>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> PyResult<T> {
     if rustix::thread::gettid() != rustix::process::getpid() {
         return Ok(py.detach(work));
     }

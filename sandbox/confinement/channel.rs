@@ -21,7 +21,7 @@ const MAX_MESSAGE_BYTES: usize = 64 << 10;
 const MAX_FDS: usize = 4;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Message {
+pub(crate) enum Message {
     /// From init, with the FUSE device: serve it, then send `Continue`.
     Serve,
     /// From init, perhaps with what the relay learns of denied packets from: start the relay, then send `Continue`.
@@ -67,7 +67,7 @@ pub enum Message {
 
 /// What the command may do with a file that is granted by itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Grant {
+pub(crate) enum Grant {
     Read,
     Write,
     /// Landlock's right belongs to the first inode. Only one for the directory would cover the next, and that would also
@@ -76,16 +76,16 @@ pub enum Grant {
 }
 
 /// One end of a connection.
-pub struct Channel(pub OwnedFd);
+pub(crate) struct Channel(pub OwnedFd);
 
 impl Channel {
-    pub fn pair() -> io::Result<(Channel, Channel)> {
+    pub(crate) fn pair() -> io::Result<(Channel, Channel)> {
         let (a, b) = rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         Ok((Channel(a), Channel(b)))
     }
 
     /// Sends a message, and descriptors with it. A peer that has ended is no error: the next `receive` reports it.
-    pub fn send(&self, message: &Message, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+    pub(crate) fn send(&self, message: &Message, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
         let bytes = serde_json::to_vec(message)?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS))];
         let mut control = SendAncillaryBuffer::new(&mut space);
@@ -99,7 +99,7 @@ impl Channel {
     }
 
     /// Waits for the next message and its descriptors. Returns `None` once the peer has ended.
-    pub fn receive(&self) -> io::Result<Option<(Message, Vec<OwnedFd>)>> {
+    pub(crate) fn receive(&self) -> io::Result<Option<(Message, Vec<OwnedFd>)>> {
         let mut bytes = vec![0; MAX_MESSAGE_BYTES];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -123,7 +123,7 @@ impl Channel {
 }
 
 /// Waits until one of `fds` is readable, or until `deadline`. Returns for each whether it is.
-pub fn wait(fds: &[BorrowedFd<'_>], deadline: Option<Instant>) -> io::Result<Vec<bool>> {
+pub(crate) fn wait(fds: &[BorrowedFd<'_>], deadline: Option<Instant>) -> io::Result<Vec<bool>> {
     let mut polled: Vec<_> = fds.iter().map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
     retry_on_intr(|| {
         let left = deadline.and_then(|at| Timespec::try_from(at.saturating_duration_since(Instant::now())).ok());

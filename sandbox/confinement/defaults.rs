@@ -72,7 +72,7 @@ const TOOLCHAINS: [Toolchain; 4] = [
 ];
 
 /// The default profile for a caller with the environment `env`.
-pub fn profile(env: &BTreeMap<OsString, OsString>) -> Sandbox {
+pub(crate) fn profile(env: &BTreeMap<OsString, OsString>) -> Sandbox {
     let passes = |name: &OsStr| name.to_str().is_some_and(|name| VARIABLES.contains(&name) || name.starts_with("LC_"));
     let dir_in = |name: &str| env.get(OsStr::new(name)).map(PathBuf::from).filter(|dir| dir.is_absolute());
     let mut sandbox = Sandbox {
@@ -109,7 +109,7 @@ fn ssh_settings() -> Vec<FileCopy> {
 }
 
 /// Takes what is the caller's own out of the default profile.
-pub fn switch_user(sandbox: &mut Sandbox, uid: u32) {
+pub(crate) fn switch_user(sandbox: &mut Sandbox, uid: u32) {
     let is_general = |name: &str| ["PATH", "LANG", "LANGUAGE", "TZ"].contains(&name) || name.starts_with("LC_");
     sandbox.env.retain(|name, _| name.to_str().is_some_and(is_general));
     sandbox.env.insert("HOME".into(), "/tmp".into());
@@ -132,7 +132,7 @@ fn can_be_replaced(home: &Path) -> bool {
 }
 
 /// Whether a settings file sets a token or password, or has a URL with a password in it.
-pub fn seems_secret(text: &str) -> bool {
+fn seems_secret(text: &str) -> bool {
     let settings = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     settings.map(str::to_ascii_lowercase).any(|line| {
         let keys = line.rsplit_once('=').map_or("", |(keys, _)| keys);

@@ -12,7 +12,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
 
 /// The most clients at once. Further ones wait.
-pub const MAX_CLIENTS: usize = 256;
+pub(crate) const MAX_CLIENTS: usize = 256;
 
 /// Where a sandbox waits for commands.
 pub struct Detached {
@@ -49,7 +49,7 @@ impl Detached {
 }
 
 /// Makes a socket, and binds or connects it to a path, which may be longer than an address.
-pub fn with_address(
+pub(crate) fn with_address(
     path: &Path,
     apply: fn(&OwnedFd, &SocketAddrUnix) -> rustix::io::Result<()>,
 ) -> io::Result<OwnedFd> {

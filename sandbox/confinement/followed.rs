@@ -24,7 +24,7 @@ use crate::sys;
 /// How often the names are compared where inotify says nothing, as on NFS.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-pub struct FollowedFile {
+pub(crate) struct FollowedFile {
     /// Canonical, and the same inside the sandbox as outside.
     path: PathBuf,
     grant: Grant,
@@ -42,7 +42,7 @@ fn regular_file(file: impl AsFd) -> Option<FileNumber> {
 }
 
 /// Follows the files until `ended` is readable. Adds to `notices` what the user has to know.
-pub fn follow(
+pub(crate) fn follow(
     namespaces: &Namespaces,
     files: &mut [FollowedFile],
     ended: BorrowedFd<'_>,
@@ -72,7 +72,7 @@ pub fn follow(
 }
 
 impl FollowedFile {
-    pub fn new(path: PathBuf, grant: Grant, mounted: OwnedFd) -> FollowedFile {
+    pub(crate) fn new(path: PathBuf, grant: Grant, mounted: OwnedFd) -> FollowedFile {
         FollowedFile { path, grant, seen: regular_file(&mounted), mounted }
     }
 

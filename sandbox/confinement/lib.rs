@@ -53,7 +53,6 @@ pub use cgroup::Limits;
 pub use cgroup::units::{move_to_own_unit, warning_about_unit};
 pub use connection::Connection;
 pub use covers::{Overlay, is_system_path};
-pub use defaults::seems_secret;
 pub use detached::{Detached, Exec};
 pub use error::Error;
 pub use init::{replay, restart::resume_init};

@@ -49,7 +49,7 @@ pub(crate) struct StatusFile {
 
 impl StatusFile {
     /// Also creates the socket beside it.
-    pub fn new(name: OsString, dir: OwnedFd) -> io::Result<StatusFile> {
+    pub(crate) fn new(name: OsString, dir: OwnedFd) -> io::Result<StatusFile> {
         let listener = UnixListener::bind(format!("/proc/self/fd/{}/{}", dir.as_raw_fd(), Monitor::SOCKET))?;
         Ok(StatusFile { name, dir, listener })
     }

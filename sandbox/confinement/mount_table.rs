@@ -7,10 +7,10 @@ use nexus_mountinfo::{Mount, MountInfo};
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags};
 
 /// The mounts of this process's namespace.
-pub struct MountTable(Vec<Mount>);
+pub(crate) struct MountTable(Vec<Mount>);
 
 impl MountTable {
-    pub fn read() -> io::Result<MountTable> {
+    pub(crate) fn read() -> io::Result<MountTable> {
         let table = MountInfo::read()?;
         // A mount that is missing from the table could show what the sandbox must hide.
         if table.malformed_lines > 0 {
@@ -20,17 +20,17 @@ impl MountTable {
     }
 
     /// The mount points of a type of file system.
-    pub fn of_type(&self, fs_type: &str) -> impl Iterator<Item = PathBuf> {
+    pub(crate) fn of_type(&self, fs_type: &str) -> impl Iterator<Item = PathBuf> {
         self.0.iter().filter(move |mount| mount.fs_type == fs_type).map(|mount| mount.target.clone())
     }
 
     /// The mount points at and beneath `dir`.
-    pub fn beneath(&self, dir: &Path) -> impl Iterator<Item = &Path> {
+    pub(crate) fn beneath(&self, dir: &Path) -> impl Iterator<Item = &Path> {
         self.0.iter().map(|mount| mount.target.as_path()).filter(move |target| target.starts_with(dir))
     }
 
     /// The other paths at which the canonical `path`, or a part of it, appears.
-    pub fn aliases(&self, path: &Path) -> Vec<PathBuf> {
+    pub(crate) fn aliases(&self, path: &Path) -> Vec<PathBuf> {
         let mount_id = |path: &Path| stat(path).ok().map(|stat| stat.stx_mnt_id);
         let Some(own) = mount_id(path).and_then(|id| self.0.iter().find(|mount| mount.id == id)) else {
             return Vec::new();
@@ -56,7 +56,7 @@ fn stat(path: &Path) -> rustix::io::Result<Statx> {
 }
 
 /// The type of `path`. The root of another user's FUSE mount tells none, and counts as a directory.
-pub fn file_type(path: &Path) -> rustix::io::Result<FileType> {
+pub(crate) fn file_type(path: &Path) -> rustix::io::Result<FileType> {
     match FileType::from_raw_mode(stat(path)?.stx_mode.into()) {
         FileType::Unknown => Ok(FileType::Directory),
         known => Ok(known),

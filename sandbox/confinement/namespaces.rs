@@ -16,7 +16,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::sys;
 
 /// Descriptors of the sandbox's namespaces. They keep its mounts alive, so they must end with it.
-pub struct Namespaces {
+pub(crate) struct Namespaces {
     pub mount: OwnedFd,
     /// Root's sandbox has none of its own.
     pub user: Option<OwnedFd>,
@@ -38,12 +38,12 @@ impl FileNumber {
 
 impl Namespaces {
     /// Gives this process all capabilities over the sandbox.
-    pub fn enter_user(&self) -> Result<()> {
+    pub(crate) fn enter_user(&self) -> Result<()> {
         let Some(user) = &self.user else { return Ok(()) };
         move_into_link_name_space(user.as_fd(), Some(LinkNameSpaceType::User))
     }
 
-    pub fn enter_mount(&self) -> Result<()> {
+    pub(crate) fn enter_mount(&self) -> Result<()> {
         move_into_link_name_space(self.mount.as_fd(), Some(LinkNameSpaceType::Mount))
     }
 }
@@ -51,7 +51,7 @@ impl Namespaces {
 /// Returns a detached mount of a path of the host. Fails with ESTALE unless the path still leads to `expected`.
 ///
 /// It must be called after [`Namespaces::enter_user`], and before [`Namespaces::enter_mount`].
-pub fn clone_from_host(path: &CStr, expected: FileNumber) -> Result<OwnedFd> {
+pub(crate) fn clone_from_host(path: &CStr, expected: FileNumber) -> Result<OwnedFd> {
     // Linux clones only the mounts of a namespace in which this process has capabilities.
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).map_err(|errno| Errno::from_raw_os_error(errno as i32))?;
     let source = open(CWD, path).map_err(|_| Errno::STALE)?;
@@ -65,21 +65,21 @@ pub fn clone_from_host(path: &CStr, expected: FileNumber) -> Result<OwnedFd> {
 }
 
 /// Mounts a detached tree.
-pub fn attach(tree: &OwnedFd, place: &OwnedFd, flags: MoveMountFlags) -> Result<()> {
+pub(crate) fn attach(tree: &OwnedFd, place: &OwnedFd, flags: MoveMountFlags) -> Result<()> {
     let by_descriptors = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     rustix::mount::move_mount(tree, c"", place, c"", by_descriptors | flags)
 }
 
-pub fn restrict(mount: &OwnedFd, attributes: MountAttrFlags) -> Result<()> {
+pub(crate) fn restrict(mount: &OwnedFd, attributes: MountAttrFlags) -> Result<()> {
     sys::restrict_mount(mount, attributes, false).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
 }
 
 /// Follows no link: a command may have made one to choose what is mounted, or where.
-pub fn open(dir: impl AsFd, path: &CStr) -> Result<OwnedFd> {
+pub(crate) fn open(dir: impl AsFd, path: &CStr) -> Result<OwnedFd> {
     rustix::fs::openat2(dir, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS)
 }
 
 /// Prepares a path for the child. This allocates, so the parent calls it.
-pub fn c_string(path: &Path) -> Option<CString> {
+pub(crate) fn c_string(path: &Path) -> Option<CString> {
     CString::new(path.as_os_str().as_bytes()).ok()
 }

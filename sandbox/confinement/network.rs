@@ -14,7 +14,7 @@ use crate::{Error, FileCopy, Sandbox};
 
 /// What a sandbox with network rules must not get of the host. It is read outside, where /proc shows the host's sockets.
 #[derive(Default)]
-pub struct HostNetwork {
+pub(crate) struct HostNetwork {
     /// The resolver's settings, which send every name to the relay.
     pub settings: Vec<FileCopy>,
     /// The Unix sockets that the command was not given.
@@ -22,7 +22,7 @@ pub struct HostNetwork {
 }
 
 impl HostNetwork {
-    pub fn read(sandbox: &Sandbox) -> HostNetwork {
+    pub(crate) fn read(sandbox: &Sandbox) -> HostNetwork {
         if sandbox.network.is_empty() {
             return HostNetwork::default();
         }
@@ -80,7 +80,7 @@ pub fn host_sockets() -> Vec<PathBuf> {
 }
 
 /// Starts the relay. It asks init for sockets on `sockets`.
-pub fn start_relay(sandbox: &Sandbox, sockets: Channel, packets: Option<OwnedFd>) -> Result<Relay, Error> {
+pub(crate) fn start_relay(sandbox: &Sandbox, sockets: Channel, packets: Option<OwnedFd>) -> Result<Relay, Error> {
     let sockets = Mutex::new(sockets);
     let inside = move |family: AddressFamily, kind: SocketType| {
         let channel = sockets.lock();
@@ -93,7 +93,7 @@ pub fn start_relay(sandbox: &Sandbox, sockets: Channel, packets: Option<OwnedFd>
 }
 
 /// Answers one request of the relay, as init. Returns whether there may be more.
-pub fn give_socket(sockets: &Channel) -> io::Result<bool> {
+pub(crate) fn give_socket(sockets: &Channel) -> io::Result<bool> {
     let Some((Message::Socket { family, kind }, _)) = sockets.receive()? else { return Ok(false) };
     let family = AddressFamily::from_raw(family);
     let socket = rustix::net::socket_with(family, SocketType::from_raw(kind), SocketFlags::CLOEXEC, None);

@@ -47,7 +47,7 @@ const MAX_EXTENDED_ENTRIES: usize = 8192;
 
 /// What the sandbox has at one path, and beneath it unless a deeper step says otherwise.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Step {
+pub(crate) enum Step {
     /// The host's file or tree at `source`.
     Host {
         source: PathBuf,
@@ -77,12 +77,12 @@ pub enum Step {
 }
 
 impl Step {
-    pub fn host(path: &Path, writable: bool) -> Step {
+    pub(crate) fn host(path: &Path, writable: bool) -> Step {
         Step::Host { source: path.to_owned(), writable }
     }
 
     /// Whether the sandbox owns this directory, and so may create mount points in it.
-    pub fn is_own_dir(&self) -> bool {
+    pub(crate) fn is_own_dir(&self) -> bool {
         matches!(self, Step::Private { .. } | Step::EmptyDir | Step::Dir | Step::PartOfFuse)
     }
 }
@@ -106,7 +106,7 @@ pub enum Shown {
 
 /// The sandbox's file system.
 #[derive(Default)]
-pub struct Plan {
+pub(crate) struct Plan {
     /// By canonical path, so that parents come first.
     pub steps: BTreeMap<PathBuf, Step>,
     /// Mounts that the sandbox should hold no copy of. A copy keeps a file system alive after the host unmounts it.
@@ -130,7 +130,12 @@ pub struct Plan {
 
 impl Plan {
     /// `can_unmount` tells whether inherited mounts can be unmounted. In a user namespace they cannot.
-    pub fn new(sandbox: &Sandbox, network: &HostNetwork, table: &MountTable, can_unmount: bool) -> Result<Plan, Error> {
+    pub(crate) fn new(
+        sandbox: &Sandbox,
+        network: &HostNetwork,
+        table: &MountTable,
+        can_unmount: bool,
+    ) -> Result<Plan, Error> {
         let mut plan = Plan::default();
         plan.find_hidden(sandbox, table)?;
         plan.add_system(sandbox.is_nested);
@@ -220,7 +225,7 @@ impl Plan {
     }
 
     /// The steps that a user needs to know of.
-    pub fn explain(&self) -> BTreeMap<PathBuf, Shown> {
+    pub(crate) fn explain(&self) -> BTreeMap<PathBuf, Shown> {
         let shown = |step: &Step| match step {
             Step::Host { writable: false, .. } => Some(Shown::ReadOnly),
             Step::Host { source, .. } => Some(Shown::Writable(source.clone())),
@@ -242,24 +247,24 @@ impl Plan {
     }
 
     /// The layer of the overlay at `dir`, unless a later step has replaced that.
-    pub fn layer_at(&self, dir: &Path) -> Option<&PathBuf> {
+    pub(crate) fn layer_at(&self, dir: &Path) -> Option<&PathBuf> {
         if matches!(self.steps.get(dir)?, Step::Host { .. }) { self.layers.get(dir) } else { None }
     }
 
     /// What is mounted in place of the `Private` step at `path`, if that is not in memory.
-    pub fn storage_of(&self, path: &Path) -> Option<Step> {
+    pub(crate) fn storage_of(&self, path: &Path) -> Option<Step> {
         let home = self.stored_home.as_ref().filter(|home| home.target == path)?;
         let is_private = matches!(self.steps.get(path), Some(Step::Private { .. }));
         is_private.then(|| Step::Host { source: home.source.clone(), writable: true })
     }
 
     /// The step that decides about `path`: its own, or its nearest ancestor's.
-    pub fn step_at(&self, path: &Path) -> Option<&Step> {
+    pub(crate) fn step_at(&self, path: &Path) -> Option<&Step> {
         path.ancestors().find_map(|path| self.steps.get(path))
     }
 
     /// The paths beneath which the command may write.
-    pub fn writable(&self) -> impl Iterator<Item = &Path> {
+    pub(crate) fn writable(&self) -> impl Iterator<Item = &Path> {
         let is_writable = |step: &Step| {
             matches!(
                 step,
@@ -327,7 +332,7 @@ impl Plan {
         Ok(())
     }
 
-    pub fn hidden_ancestor(&self, path: &Path) -> Option<&PathBuf> {
+    pub(crate) fn hidden_ancestor(&self, path: &Path) -> Option<&PathBuf> {
         path.ancestors().find_map(|path| self.hidden.get(path))
     }
 
@@ -390,7 +395,7 @@ impl Plan {
     }
 
     /// Covers `path` with something empty, if it would be shown otherwise.
-    pub fn mask(&mut self, path: &Path) -> Result<(), Error> {
+    pub(crate) fn mask(&mut self, path: &Path) -> Result<(), Error> {
         if matches!(self.step_at(path), Some(Step::Host { .. }))
             && let Some(file_type) = if_reachable(file_type(path).map_err(io::Error::from), path)?
         {
@@ -491,7 +496,7 @@ impl Plan {
 }
 
 /// Whether an error means that there is nothing at a path that the command could reach.
-pub fn is_unreachable(error: &io::Error) -> bool {
+pub(crate) fn is_unreachable(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS | Errno::NOTCONN))
 }
 

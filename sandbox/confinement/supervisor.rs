@@ -31,7 +31,7 @@ use crate::{Sandbox, TIMED_OUT, restrict, sys};
 /// The time between two calls of the caller's `watch`.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-pub fn run(
+pub(crate) fn run(
     sandbox: &Sandbox,
     serve: impl FnOnce(OwnedFd) -> Result<(), String>,
     watch: &mut (dyn FnMut(&Monitor) + Send),
@@ -270,7 +270,7 @@ impl Supervisor<'_> {
 }
 
 /// A directory descriptor would lead out of the sandbox through `..`.
-pub fn check_standard_streams() -> Result<(), Error> {
+pub(crate) fn check_standard_streams() -> Result<(), Error> {
     let is_directory =
         |fd| rustix::fs::fstat(fd).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Directory);
     match restrict::standard_streams().into_iter().any(is_directory) {
@@ -291,7 +291,7 @@ fn suspend_job(cause: i32) -> nix::Result<()> {
     SigSet::from(signal).thread_swap_mask(SigmaskHow::SIG_UNBLOCK)?.thread_set_mask()
 }
 
-pub fn wait(init: Pid) -> io::Result<u8> {
+pub(crate) fn wait(init: Pid) -> io::Result<u8> {
     let pid = rustix::process::Pid::from_raw(init.as_raw());
     let ended = rustix::io::retry_on_intr(|| rustix::process::waitpid(pid, WaitOptions::empty()))?;
     ended.and_then(|(_, status)| init::exit_status(status)).ok_or_else(|| io::Error::other("it has no exit status"))

@@ -23,7 +23,11 @@ fn check(result: libc::c_long) -> io::Result<libc::c_long> {
 /// Forks into new `namespaces`. The child runs `child` and exits with its result.
 ///
 /// The child keeps only the standard streams and `keep`, so `child` must use no other descriptor of the parent.
-pub fn fork_into(namespaces: CloneFlags, keep: &[BorrowedFd<'_>], child: impl FnOnce() -> u8) -> io::Result<Pid> {
+pub(crate) fn fork_into(
+    namespaces: CloneFlags,
+    keep: &[BorrowedFd<'_>],
+    child: impl FnOnce() -> u8,
+) -> io::Result<Pid> {
     if std::fs::read_dir("/proc/self/task")?.count() != 1 {
         return Err(io::Error::other("the process has several threads"));
     }
@@ -51,7 +55,7 @@ pub fn fork_into(namespaces: CloneFlags, keep: &[BorrowedFd<'_>], child: impl Fn
 /// Runs `work` in a child process, which can enter namespaces because it has one thread.
 ///
 /// Other threads may have held locks at the fork, so `work` must only make system calls, and must not allocate.
-pub fn in_child(work: impl FnOnce() -> rustix::io::Result<()>) -> rustix::io::Result<()> {
+pub(crate) fn in_child(work: impl FnOnce() -> rustix::io::Result<()>) -> rustix::io::Result<()> {
     use rustix::io::Errno;
     // SAFETY: without a stack or CLONE_VM this is fork(2), and the child takes no lock.
     let pid = unsafe { libc::syscall(libc::SYS_clone, libc::SIGCHLD as usize, 0_usize, 0_usize, 0_usize, 0_usize) };
@@ -70,7 +74,7 @@ pub fn in_child(work: impl FnOnce() -> rustix::io::Result<()>) -> rustix::io::Re
 }
 
 /// Sets `attributes` on the mount that `mount` refers to, and if `recursive` on all mounts beneath it.
-pub fn restrict_mount(mount: impl AsFd, attributes: MountAttrFlags, recursive: bool) -> io::Result<()> {
+pub(crate) fn restrict_mount(mount: impl AsFd, attributes: MountAttrFlags, recursive: bool) -> io::Result<()> {
     let change = libc::mount_attr { attr_set: attributes.bits().into(), attr_clr: 0, propagation: 0, userns_fd: 0 };
     let flags = libc::AT_EMPTY_PATH | if recursive { libc::AT_RECURSIVE } else { 0 };
     let (fd, size) = (mount.as_fd().as_raw_fd(), size_of_val(&change));
@@ -79,7 +83,7 @@ pub fn restrict_mount(mount: impl AsFd, attributes: MountAttrFlags, recursive: b
 }
 
 /// Adds a seccomp filter to this thread, and returns where the calls arrive that it stops.
-pub fn install_listener(filter: &[seccompiler::sock_filter]) -> io::Result<OwnedFd> {
+pub(crate) fn install_listener(filter: &[seccompiler::sock_filter]) -> io::Result<OwnedFd> {
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_ptr().cast_mut().cast() };
     // Without the second flag, a signal would restart a call that the listener has carried out already.
     let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
@@ -91,13 +95,13 @@ pub fn install_listener(filter: &[seccompiler::sock_filter]) -> io::Result<Owned
 }
 
 /// Makes a stopped call several times cheaper from Linux 6.6, and does nothing before.
-pub fn wake_listener_on_same_cpu(listener: &OwnedFd) {
+pub(crate) fn wake_listener_on_same_cpu(listener: &OwnedFd) {
     const SYNC_WAKE_UP: libc::c_ulong = 1;
     // SAFETY: this request takes its argument by value.
     unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SET_FLAGS, SYNC_WAKE_UP) };
 }
 
-pub fn receive_call(listener: BorrowedFd<'_>) -> io::Result<libc::seccomp_notif> {
+pub(crate) fn receive_call(listener: BorrowedFd<'_>) -> io::Result<libc::seccomp_notif> {
     let data = libc::seccomp_data { nr: 0, arch: 0, instruction_pointer: 0, args: [0; 6] };
     let mut call = libc::seccomp_notif { id: 0, pid: 0, flags: 0, data };
     // SAFETY: Linux writes a structure of this type.
@@ -106,20 +110,20 @@ pub fn receive_call(listener: BorrowedFd<'_>) -> io::Result<libc::seccomp_notif>
 }
 
 /// Whether the thread that has made a stopped call still waits for the answer.
-pub fn is_call_waiting(listener: BorrowedFd<'_>, id: u64) -> bool {
+pub(crate) fn is_call_waiting(listener: BorrowedFd<'_>, id: u64) -> bool {
     // SAFETY: Linux only reads the id.
     unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw const id) == 0 }
 }
 
 /// What becomes of a stopped call.
-pub enum Answer {
+pub(crate) enum Answer {
     /// Linux carries it out.
     Continue,
     /// It returns this result, and does nothing.
     Return(rustix::io::Result<()>),
 }
 
-pub fn answer_call(listener: BorrowedFd<'_>, id: u64, answer: Answer) -> io::Result<()> {
+pub(crate) fn answer_call(listener: BorrowedFd<'_>, id: u64, answer: Answer) -> io::Result<()> {
     let mut reply = libc::seccomp_notif_resp { id, val: 0, error: 0, flags: 0 };
     match answer {
         Answer::Continue => reply.flags = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32,
@@ -131,7 +135,7 @@ pub fn answer_call(listener: BorrowedFd<'_>, id: u64, answer: Answer) -> io::Res
 }
 
 /// Reads a path that ends with a zero byte from the memory of another process.
-pub fn read_path(thread: u32, address: u64) -> Option<Vec<u8>> {
+pub(crate) fn read_path(thread: u32, address: u64) -> Option<Vec<u8>> {
     /// The longest path, and also the smallest page.
     const BYTES: usize = 4096;
     let mut buffer = [0_u8; BYTES];
@@ -148,19 +152,19 @@ pub fn read_path(thread: u32, address: u64) -> Option<Vec<u8>> {
 }
 
 /// Makes `command` start with no signal blocked.
-pub fn unblock_signals_in(command: &mut Command) {
+pub(crate) fn unblock_signals_in(command: &mut Command) {
     // SAFETY: setting the signal mask is async-signal-safe.
     unsafe { command.pre_exec(|| Ok(SigSet::empty().thread_set_mask()?)) };
 }
 
 /// Makes `command` start with this limit.
-pub fn set_limit_in(command: &mut Command, resource: Resource, limit: Rlimit) {
+pub(crate) fn set_limit_in(command: &mut Command, resource: Resource, limit: Rlimit) {
     // SAFETY: this is a plain system call, which is async-signal-safe.
     unsafe { command.pre_exec(move || Ok(rustix::process::setrlimit(resource, limit)?)) };
 }
 
 /// Makes `command` lead a session of its own, whose controlling terminal is its standard stream `terminal`, if any.
-pub fn start_session_in(command: &mut Command, terminal: Option<BorrowedFd<'static>>) {
+pub(crate) fn start_session_in(command: &mut Command, terminal: Option<BorrowedFd<'static>>) {
     let start = move || {
         rustix::process::setsid()?;
         Ok(terminal.map_or(Ok(()), rustix::process::ioctl_tiocsctty)?)

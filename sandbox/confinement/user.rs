@@ -101,7 +101,7 @@ fn field(text: &str) -> String {
 }
 
 /// Whether the command will have `access` to a path. This process must have the command's groups.
-pub fn may_access(user: Option<&User>, path: &Path, access: Access) -> rustix::io::Result<bool> {
+pub(crate) fn may_access(user: Option<&User>, path: &Path, access: Access) -> rustix::io::Result<bool> {
     let (own, own_uid) = (capabilities(None)?, Uid::effective());
     setfsuid(user.map_or(own_uid, |user| user.uid.into()));
     set_capabilities(None, CapabilitySets { effective: CapabilitySet::empty(), ..own })?;

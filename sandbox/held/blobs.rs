@@ -12,17 +12,17 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
 
 /// The largest file that is parsed, or searched for secrets.
-pub const MAX_PARSED_BYTES: u64 = 4 << 20;
-pub const CHUNK_BYTES: usize = 128 << 10;
+pub(crate) const MAX_PARSED_BYTES: u64 = 4 << 20;
+pub(crate) const CHUNK_BYTES: usize = 128 << 10;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Blob {
+pub(crate) struct Blob {
     pub digest: String,
     pub size_bytes: u64,
 }
 
 impl Blob {
-    pub fn of(content: &mut dyn Read) -> Result<Blob> {
+    pub(crate) fn of(content: &mut dyn Read) -> Result<Blob> {
         Blob::of_copy(content, &mut std::io::sink())
     }
 
@@ -44,18 +44,18 @@ impl Blob {
 }
 
 #[derive(Clone)]
-pub struct Blobs {
+pub(crate) struct Blobs {
     pub dir: PathBuf,
 }
 
 impl Blobs {
     /// Those in the folder of a run.
-    pub fn of(home: &Path) -> Blobs {
+    pub(crate) fn of(home: &Path) -> Blobs {
         Blobs { dir: home.join("blobs") }
     }
 
     /// A blob is never replaced, so what was reviewed is what is applied, even if two digests collide.
-    pub fn add(&self, content: &mut dyn Read) -> Result<Blob> {
+    pub(crate) fn add(&self, content: &mut dyn Read) -> Result<Blob> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let partial = self.dir.join(format!("partial-{}", NEXT.fetch_add(1, Ordering::Relaxed)));
         let blob = Blob::of_copy(content, &mut File::create(&partial).or_error()?)?;
@@ -69,15 +69,15 @@ impl Blobs {
         Ok(blob)
     }
 
-    pub fn add_bytes(&self, mut content: &[u8]) -> Result<Blob> {
+    pub(crate) fn add_bytes(&self, mut content: &[u8]) -> Result<Blob> {
         self.add(&mut content)
     }
 
-    pub fn open(&self, blob: &Blob) -> Result<File> {
+    pub(crate) fn open(&self, blob: &Blob) -> Result<File> {
         File::open(self.dir.join(&blob.digest)).or_error()
     }
 
-    pub fn read(&self, blob: &Blob) -> Result<Vec<u8>> {
+    pub(crate) fn read(&self, blob: &Blob) -> Result<Vec<u8>> {
         if blob.size_bytes > MAX_PARSED_BYTES {
             return Err(Error::FileTooLarge);
         }
@@ -85,14 +85,14 @@ impl Blobs {
     }
 
     /// Shares a blob of another run.
-    pub fn take(&self, from: &Blobs, blob: &Blob) -> Result<()> {
+    pub(crate) fn take(&self, from: &Blobs, blob: &Blob) -> Result<()> {
         match fs::hard_link(from.dir.join(&blob.digest), self.dir.join(&blob.digest)).or_error() {
             Ok(()) | Err(Error::Exists) => Ok(()),
             Err(_) => self.add(&mut from.open(blob)?).map(drop),
         }
     }
 
-    pub fn sync(&self, digests: &BTreeSet<&str>) -> Result<()> {
+    pub(crate) fn sync(&self, digests: &BTreeSet<&str>) -> Result<()> {
         for digest in digests {
             // After a power cut, a base may be missing.
             if let Ok(file) = File::open(self.dir.join(digest)) {
@@ -102,7 +102,7 @@ impl Blobs {
         File::open(&self.dir).and_then(|dir| dir.sync_all()).or_error()
     }
 
-    pub fn retain(&self, digests: &BTreeSet<&str>) -> Result<()> {
+    pub(crate) fn retain(&self, digests: &BTreeSet<&str>) -> Result<()> {
         for entry in fs::read_dir(&self.dir).or_error()?.flatten() {
             if !entry.file_name().to_str().is_some_and(|name| digests.contains(name)) {
                 fs::remove_file(entry.path()).or_error()?;

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use super::blobs::Blob;
 use super::config::{Key, Value};
 
-pub type Paths = BTreeSet<Vec<u8>>;
+pub(crate) type Paths = BTreeSet<Vec<u8>>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Change {
+pub(crate) struct Change {
     /// From the top of the run's view.
     pub path: RawPath,
     pub edit: Edit,
@@ -27,14 +27,14 @@ pub struct Change {
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Edit {
+pub(crate) enum Edit {
     File { base: Option<Version>, new: Option<Version> },
     Setting { key: Key, base: Vec<Value>, new: Vec<Value> },
 }
 
 /// What an edit has found, or what it has left.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Side {
+pub(crate) enum Side {
     File(Option<Version>),
     Setting(Vec<Value>),
 }
@@ -42,7 +42,7 @@ pub enum Side {
 /// How the real file relates to the base of a change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Original {
+pub(crate) enum Original {
     /// It is the base.
     Plain,
     /// It is the base. It has the name of a secret, but is absent or has what git has. Only that version is ever replaced.
@@ -53,7 +53,7 @@ pub enum Original {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum State {
+pub(crate) enum State {
     Held,
     /// It is held, but its own run no longer sees it, because the real file has changed.
     Displaced,
@@ -67,7 +67,7 @@ pub enum State {
 
 /// A state of a file. Two are equal whatever their owners and times.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Version {
+pub(crate) struct Version {
     pub content: Content,
     pub mode: u32,
     pub uid: u32,
@@ -77,7 +77,7 @@ pub struct Version {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Content {
+pub(crate) enum Content {
     File(Blob),
     Directory,
     Symlink(RawPath),
@@ -87,59 +87,59 @@ pub enum Content {
 
 /// What a change is about. Of several changes with one target, the latest counts.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Target {
+pub(crate) struct Target {
     path: Vec<u8>,
     key: Option<Key>,
 }
 
-pub fn raw(path: &[u8]) -> RawPath {
+pub(crate) fn raw(path: &[u8]) -> RawPath {
     RawPath(OsStr::from_bytes(path).into())
 }
 
-pub fn bytes(path: &RawPath) -> &[u8] {
+pub(crate) fn bytes(path: &RawPath) -> &[u8] {
     path.0.as_os_str().as_bytes()
 }
 
 impl Change {
-    pub fn path(&self) -> &[u8] {
+    pub(crate) fn path(&self) -> &[u8] {
         bytes(&self.path)
     }
 
-    pub fn key(&self) -> Option<&Key> {
+    pub(crate) fn key(&self) -> Option<&Key> {
         if let Edit::Setting { key, .. } = &self.edit { Some(key) } else { None }
     }
 
-    pub fn target(&self) -> Target {
+    pub(crate) fn target(&self) -> Target {
         Target { path: self.path().to_vec(), key: self.key().cloned() }
     }
 
-    pub fn base(&self) -> Option<&Version> {
+    pub(crate) fn base(&self) -> Option<&Version> {
         if let Edit::File { base, .. } = &self.edit { base.as_ref() } else { None }
     }
 
-    pub fn result(&self) -> Option<&Version> {
+    pub(crate) fn result(&self) -> Option<&Version> {
         if let Edit::File { new, .. } = &self.edit { new.as_ref() } else { None }
     }
 
     /// Whether it waits for `accept`.
-    pub fn is_pending(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         matches!(self.state, State::Held | State::Displaced)
     }
 
     /// Whether it is held or accepted.
-    pub fn counts(&self) -> bool {
+    pub(crate) fn counts(&self) -> bool {
         self.is_pending() || self.state == State::Accepted
     }
 
-    pub fn has_target_of(&self, other: &Change) -> bool {
+    pub(crate) fn has_target_of(&self, other: &Change) -> bool {
         self.path() == other.path() && self.key() == other.key()
     }
 
-    pub fn old_side(&self) -> Side {
+    pub(crate) fn old_side(&self) -> Side {
         self.reversed().new_side()
     }
 
-    pub fn new_side(&self) -> Side {
+    pub(crate) fn new_side(&self) -> Side {
         match &self.edit {
             Edit::File { new, .. } => Side::File(new.clone()),
             Edit::Setting { new, .. } => Side::Setting(new.clone()),
@@ -147,7 +147,7 @@ impl Change {
     }
 
     /// This change with other sides, if those differ.
-    pub fn between(&self, base: Side, new: Side) -> Option<Change> {
+    pub(crate) fn between(&self, base: Side, new: Side) -> Option<Change> {
         let edit = match (base, new) {
             (Side::File(base), Side::File(new)) if base != new => Edit::File { base, new },
             (Side::Setting(base), Side::Setting(new)) if base != new => {
@@ -158,29 +158,29 @@ impl Change {
         Some(Change { edit, ..self.clone() })
     }
 
-    pub fn is_removal(&self) -> bool {
+    pub(crate) fn is_removal(&self) -> bool {
         matches!(self.edit, Edit::File { new: None, .. })
     }
 
-    pub fn adds_directory(&self) -> bool {
+    pub(crate) fn adds_directory(&self) -> bool {
         self.base().is_none() && self.result().is_some_and(Version::is_dir)
     }
 
-    pub fn removes_directory(&self) -> bool {
+    pub(crate) fn removes_directory(&self) -> bool {
         self.is_removal() && self.base().is_some_and(Version::is_dir)
     }
 
-    pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
+    pub(crate) fn blobs(&self) -> impl Iterator<Item = &Blob> {
         self.base().into_iter().chain(self.result()).filter_map(Version::blob)
     }
 
     /// The entry that marks it as ended. That hides it, and no later change.
-    pub fn ended(self) -> Change {
+    pub(crate) fn ended(self) -> Change {
         Change { state: State::Ended, ..self }
     }
 
     /// This change, starting from the result of an earlier one of its target.
-    pub fn after(&self, earlier: &Change) -> Change {
+    pub(crate) fn after(&self, earlier: &Change) -> Change {
         let mut change = self.clone();
         match (&mut change.edit, &earlier.edit) {
             (Edit::File { base, .. }, Edit::File { new, .. }) => base.clone_from(new),
@@ -191,7 +191,7 @@ impl Change {
     }
 
     /// The change that takes this one back.
-    pub fn reversed(&self) -> Change {
+    pub(crate) fn reversed(&self) -> Change {
         let edit = match self.edit.clone() {
             Edit::File { base, new } => Edit::File { base: new, new: base },
             Edit::Setting { key, base, new } => Edit::Setting { key, base: new, new: base },
@@ -202,19 +202,19 @@ impl Change {
 
 impl Version {
     /// Setuid and setgid are never held.
-    pub fn new(content: Content, inode: &Inode) -> Version {
+    pub(crate) fn new(content: Content, inode: &Inode) -> Version {
         Version { content, mode: inode.mode & 0o777, uid: inode.uid, gid: inode.gid, mtime: inode.mtime }
     }
 
-    pub fn is_dir(&self) -> bool {
+    pub(crate) fn is_dir(&self) -> bool {
         self.content == Content::Directory
     }
 
-    pub fn is_symlink(&self) -> bool {
+    pub(crate) fn is_symlink(&self) -> bool {
         matches!(self.content, Content::Symlink(_))
     }
 
-    pub fn blob(&self) -> Option<&Blob> {
+    pub(crate) fn blob(&self) -> Option<&Blob> {
         if let Content::File(blob) = &self.content { Some(blob) } else { None }
     }
 }
@@ -226,10 +226,10 @@ impl PartialEq for Version {
 }
 
 /// Tells quickly whether a list has the same edit of the same target.
-pub struct ChangeSet<'a>(BTreeMap<Target, Vec<&'a Change>>);
+pub(crate) struct ChangeSet<'a>(BTreeMap<Target, Vec<&'a Change>>);
 
 impl<'a> ChangeSet<'a> {
-    pub fn new(changes: impl IntoIterator<Item = &'a Change>) -> ChangeSet<'a> {
+    pub(crate) fn new(changes: impl IntoIterator<Item = &'a Change>) -> ChangeSet<'a> {
         let mut by_target = BTreeMap::<_, Vec<_>>::new();
         for change in changes {
             by_target.entry(change.target()).or_default().push(change);
@@ -237,15 +237,15 @@ impl<'a> ChangeSet<'a> {
         ChangeSet(by_target)
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub fn has(&self, change: &Change) -> bool {
+    pub(crate) fn has(&self, change: &Change) -> bool {
         self.find(change).is_some()
     }
 
-    pub fn find(&self, change: &Change) -> Option<&'a Change> {
+    pub(crate) fn find(&self, change: &Change) -> Option<&'a Change> {
         self.0.get(&change.target())?.iter().copied().find(|other| other.edit == change.edit)
     }
 }

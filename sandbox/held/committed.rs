@@ -28,7 +28,7 @@ use crate::safe::provenance::{HEAD, entry_for};
 const MAX_MOVES: usize = 200;
 
 /// The paths of the changes that lead to what `HEAD` has through a pull or a switch, with the directories above them.
-pub fn checked_out<'a>(
+pub(crate) fn checked_out<'a>(
     real: &PathFs,
     origin: &Origin,
     blobs: &Blobs,
@@ -60,7 +60,7 @@ fn is_checked_out(real: &PathFs, origin: &Origin, blobs: &Blobs, change: &Change
 
 /// Flags those of `wanted` that differ from their committed version, and clears the flags of the rest of `flagged`.
 /// Returns the paths that are flagged now.
-pub fn set_flags(real: &PathFs, origin: &Origin, wanted: &Paths, flagged: &Paths) -> Result<Paths> {
+pub(crate) fn set_flags(real: &PathFs, origin: &Origin, wanted: &Paths, flagged: &Paths) -> Result<Paths> {
     let mut by_repository = BTreeMap::<_, Vec<_>>::new();
     for path in wanted.union(flagged) {
         if let Some(repository) = Repository::around(real, origin, split(path).0) {

@@ -16,10 +16,10 @@ const MAX_HEADER_BYTES: usize = 1024;
 const MAX_SETTINGS: usize = 20_000;
 
 /// A key without `=` has none, which means true.
-pub type Value = Option<String>;
+pub(crate) type Value = Option<String>;
 
 /// The values that two configurations have for a key.
-pub struct KeyEdit {
+pub(crate) struct KeyEdit {
     pub key: Key,
     pub base: Vec<Value>,
     pub new: Vec<Value>,
@@ -27,14 +27,14 @@ pub struct KeyEdit {
 
 /// The section and the name are in lower case.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Key {
+pub(crate) struct Key {
     pub section: String,
     pub subsection: Option<String>,
     pub name: String,
 }
 
 #[derive(Default)]
-pub struct Config {
+pub(crate) struct Config {
     text: String,
     sections: Vec<Section>,
 }
@@ -52,7 +52,7 @@ struct Setting {
     range: Range<usize>,
 }
 
-pub fn is_config_path(path: &[u8]) -> bool {
+pub(crate) fn is_config_path(path: &[u8]) -> bool {
     matches!(file_name(path), b"config" | b"config.worktree")
         && names(path).any(|name| name.ends_with(b".git") || name == b".bare")
 }
@@ -68,7 +68,7 @@ impl fmt::Display for Key {
 
 impl Key {
     /// A section that sets just this key.
-    pub fn section_with(&self, values: &[Value]) -> String {
+    pub(crate) fn section_with(&self, values: &[Value]) -> String {
         match &self.subsection {
             _ if values.is_empty() => String::new(),
             Some(subsection) => format!("[{} \"{}\"]\n{}", self.section, escape(subsection), self.lines(values)),
@@ -106,7 +106,7 @@ impl Section {
 
 impl Config {
     /// Returns `None` for what is not clearly such a file.
-    pub fn parse(bytes: &[u8]) -> Option<Config> {
+    pub(crate) fn parse(bytes: &[u8]) -> Option<Config> {
         let mut text = String::from_utf8(bytes.to_vec()).ok().filter(|text| !text.contains('\0'))?;
         if !text.is_empty() && !text.ends_with('\n') {
             text.push('\n');
@@ -132,11 +132,11 @@ impl Config {
         Some(Config { text, sections })
     }
 
-    pub fn text(&self) -> &str {
+    pub(crate) fn text(&self) -> &str {
         &self.text
     }
 
-    pub fn values(&self, key: &Key) -> Vec<Value> {
+    pub(crate) fn values(&self, key: &Key) -> Vec<Value> {
         let settings = self.sections.iter().filter(|section| section.is_of(key)).flat_map(|section| &section.settings);
         settings.filter(|setting| setting.name == key.name).map(|setting| setting.value.clone()).collect()
     }
@@ -152,7 +152,7 @@ impl Config {
     }
 
     /// The edits that lead from this file to another, in the order of that one.
-    pub fn edits_to(&self, other: &Config) -> Vec<KeyEdit> {
+    pub(crate) fn edits_to(&self, other: &Config) -> Vec<KeyEdit> {
         let mut before = self.by_key();
         let mut after = other.by_key();
         let mut edits = Vec::new();
@@ -169,7 +169,7 @@ impl Config {
     }
 
     /// Returns the file with these values for a key, and all else as it is.
-    pub fn with(&self, key: &Key, values: &[Value]) -> Option<Config> {
+    pub(crate) fn with(&self, key: &Key, values: &[Value]) -> Option<Config> {
         let mut text = self.text.clone();
         let mut lines = key.lines(values);
         // From the end, so that the ranges still to come stay valid.

@@ -28,9 +28,8 @@ mod safe;
 mod shell;
 mod store;
 
-pub use apply::Obstacle;
 pub use origin::{ClientOrigin, Origin};
 pub use overlay::{OverlayChange, is_held_file};
 pub use path_fs::PathFs;
 pub use shell::shell_word;
-pub use store::{Action, HeldStore, News, Outcome, Report, Selection, Which};
+pub use store::{Action, HeldStore, Outcome, Selection, Which};

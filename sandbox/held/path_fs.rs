@@ -18,7 +18,7 @@ use nexus_kernel::{Clock, Error, FileId, FileSystem, RequestContext, Result, Sys
 use super::blobs::{Blob, Blobs, CHUNK_BYTES};
 use super::change::{Content, Version, bytes, raw};
 
-pub const CTX: &RequestContext = &RequestContext::ROOT;
+pub(crate) const CTX: &RequestContext = &RequestContext::ROOT;
 
 pub struct PathFs {
     pub(super) fs: Arc<dyn FileSystem>,
@@ -28,7 +28,7 @@ pub struct PathFs {
 }
 
 /// An open file, which is read or written from its start.
-pub struct Stream<'a> {
+pub(crate) struct Stream<'a> {
     pub fs: &'a dyn FileSystem,
     pub file: FileId,
     pub handle: Handle,
@@ -36,21 +36,21 @@ pub struct Stream<'a> {
 }
 
 impl<'a> Stream<'a> {
-    pub fn new(fs: &'a dyn FileSystem, file: FileId, handle: Handle) -> Stream<'a> {
+    fn new(fs: &'a dyn FileSystem, file: FileId, handle: Handle) -> Stream<'a> {
         Stream { fs, file, handle, offset: 0 }
     }
 
-    pub fn open(fs: &'a dyn FileSystem, file: FileId, flags: OpenFlags) -> Result<Stream<'a>> {
+    pub(crate) fn open(fs: &'a dyn FileSystem, file: FileId, flags: OpenFlags) -> Result<Stream<'a>> {
         Ok(Stream::new(fs, file, fs.open(CTX, file, flags)?.handle))
     }
 
-    pub fn read_up_to(self, len: u64) -> Result<Vec<u8>> {
+    pub(crate) fn read_up_to(self, len: u64) -> Result<Vec<u8>> {
         let mut content = Vec::new();
         self.take(len).read_to_end(&mut content).or_error()?;
         Ok(content)
     }
 
-    pub fn fill(&mut self, content: &mut dyn Read) -> Result<()> {
+    pub(crate) fn fill(&mut self, content: &mut dyn Read) -> Result<()> {
         let mut buffer = vec![0; CHUNK_BYTES];
         loop {
             let len = content.read(&mut buffer).or_error()?;
@@ -87,7 +87,7 @@ impl Drop for Stream<'_> {
 }
 
 /// All entries of an open directory, without attributes.
-pub fn read_entries(fs: &dyn FileSystem, dir: FileId, handle: Handle) -> Result<Vec<DirEntry>> {
+pub(crate) fn read_entries(fs: &dyn FileSystem, dir: FileId, handle: Handle) -> Result<Vec<DirEntry>> {
     let mut entries: Vec<DirEntry> = Vec::new();
     loop {
         let count = entries.len();
@@ -101,11 +101,11 @@ pub fn read_entries(fs: &dyn FileSystem, dir: FileId, handle: Handle) -> Result<
     }
 }
 
-pub fn is_dot(name: &[u8]) -> bool {
+pub(crate) fn is_dot(name: &[u8]) -> bool {
     matches!(name, b"." | b"..")
 }
 
-pub fn list_names(fs: &dyn FileSystem, dir: FileId) -> Result<Vec<Vec<u8>>> {
+pub(crate) fn list_names(fs: &dyn FileSystem, dir: FileId) -> Result<Vec<Vec<u8>>> {
     let handle = fs.opendir(CTX, dir)?;
     let entries = read_entries(fs, dir, handle);
     fs.releasedir(CTX, dir, handle)?;
@@ -123,7 +123,7 @@ impl Budget for Unlimited {
 }
 
 /// Serves a tree whose record, in the folder `scratch`, nobody reads.
-pub fn serve(tree: Tree, scratch: &Path) -> Result<Arc<HostFs>> {
+pub(crate) fn serve(tree: Tree, scratch: &Path) -> Result<Arc<HostFs>> {
     unless_absent(std::fs::remove_dir_all(scratch).or_error())?;
     std::fs::create_dir_all(scratch).or_error()?;
     HostFs::unwatched(Recorder::open(tree, scratch, Arc::new(Unlimited))?)

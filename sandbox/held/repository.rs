@@ -11,10 +11,10 @@ use super::origin::Origin;
 const MAX_POINTER_BYTES: u64 = 8192;
 
 /// The commits of `HEAD`, of the stash and of the local and remote branches, in hexadecimal, by the full names of their refs.
-pub type Tips = BTreeMap<String, String>;
+pub(crate) type Tips = BTreeMap<String, String>;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub struct Repository {
+pub(crate) struct Repository {
     pub work_tree: Vec<u8>,
     pub git_dir: Vec<u8>,
     /// Has the objects. It differs from `git_dir` in a linked worktree.
@@ -23,7 +23,7 @@ pub struct Repository {
 
 impl Repository {
     /// The innermost one whose working tree has a directory, if its git directory is among the files.
-    pub fn around(files: &dyn Files, origin: &Origin, dir: &[u8]) -> Option<Repository> {
+    pub(crate) fn around(files: &dyn Files, origin: &Origin, dir: &[u8]) -> Option<Repository> {
         let work_tree = lineage(dir).into_iter().rev().find(|dir| files.exists(&join(dir, b".git")) == Ok(true))?;
         let read = |path: &[u8]| files.content(path, MAX_POINTER_BYTES).ok().flatten();
         let mut git_dir = join(work_tree, b".git");
@@ -37,7 +37,7 @@ impl Repository {
         Some(Repository { work_tree: work_tree.to_vec(), git_dir, common_dir })
     }
 
-    pub fn tips(&self, files: &dyn Files) -> nexus_kernel::Result<Tips> {
+    pub(crate) fn tips(&self, files: &dyn Files) -> nexus_kernel::Result<Tips> {
         let mut all = refs::read(&Subtree { files, dir: &self.common_dir })?;
         if let Some(head) = refs::read_head(&Subtree { files, dir: &self.git_dir })? {
             all.insert(refs::HEAD.to_vec(), head);

@@ -108,7 +108,7 @@ fn stores(recorder: &Recorder) -> impl Iterator<Item = &Store> {
 }
 
 impl Worker {
-    pub fn new(recorder: Arc<Recorder>) -> Worker {
+    pub(crate) fn new(recorder: Arc<Recorder>) -> Worker {
         let syncer = Arc::<Syncer>::default();
         recorder.follow_changes(syncer.clone());
         Worker {
@@ -140,7 +140,7 @@ impl Worker {
         self.must_stop.load(Ordering::SeqCst)
     }
 
-    pub fn round(&mut self, now: Instant) {
+    pub(crate) fn round(&mut self, now: Instant) {
         self.take_changes(now);
         self.write_growing_files();
         let has_paused = now >= self.last_change + QUIET;

@@ -33,17 +33,17 @@ mod tree;
 
 pub use ahead::{Counted, WorkAhead};
 pub use branch::Branch;
+#[cfg(test)]
+use changes::SavedVersion;
 pub use changes::{
-    BranchCommits, Change, Diff, Filter, IsOpen, LineCounts, MergeOutcome, MergeRequest, MovedRef, Revert,
-    SavedVersion, UndoOutcome, UndoRequest, finish_interrupted, force_undo, losses, merge, merge_commits, redo,
-    reftable_changes, revert, saved_versions, undo, unmerged_commits, unmerged_work,
+    BranchCommits, Change, Diff, Filter, LineCounts, MergeOutcome, MergeRequest, Revert, UndoOutcome, UndoRequest,
+    finish_interrupted, force_undo, losses, merge, merge_commits, redo, reftable_changes, revert, saved_versions, undo,
+    unmerged_commits, unmerged_work,
 };
-pub use disk::FileNumber;
-pub use disk::{ChangeClock, HostTraits, LINKED_GIT_DIR, shown_path};
+pub use disk::{ChangeClock, FileNumber, HostTraits, LINKED_GIT_DIR, shown_path};
 pub use fs::HostFs;
 pub use plain_builds::{PlainBuilds, Refusal};
-pub use record::Budget;
-pub use record::{Span, evict_build_output, evict_superseded, superseded_bytes};
+pub use record::{Budget, Span, evict_build_output, evict_superseded, superseded_bytes};
 pub use recorder::Recorder;
 pub use tree::Tree;
 

@@ -66,7 +66,7 @@ pub enum Refusal {
 }
 
 /// Gets the paths of a directory and of all in it, parents first. Returns the first that the run's rules guard.
-pub type FindGuarded<'a> = &'a dyn Fn(&[&[u8]]) -> Result<Option<Vec<u8>>>;
+pub(crate) type FindGuarded<'a> = &'a dyn Fn(&[&[u8]]) -> Result<Option<Vec<u8>>>;
 
 pub struct PlainBuilds {
     recorder: Arc<Recorder>,
@@ -92,7 +92,7 @@ struct Entry {
 }
 
 /// A directory whose boundary is guarded, and whose content has yet to be examined.
-pub struct Enclosed {
+pub(crate) struct Enclosed {
     path: Vec<u8>,
     number: FileNumber,
 }

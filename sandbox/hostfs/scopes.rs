@@ -22,7 +22,7 @@ const MAX_GIT_FILE_BYTES: u64 = 64 << 20;
 
 /// The files of a tracked directory or of its branch.
 #[derive(Clone)]
-pub struct Project {
+pub(crate) struct Project {
     /// The canonical path of the directory, above which there may be further rules.
     pub dir: Arc<Path>,
     /// The canonical path of its linked git directory.
@@ -31,7 +31,7 @@ pub struct Project {
 }
 
 impl Project {
-    pub fn build_outputs(&self) -> Result<BuildOutputs> {
+    pub(crate) fn build_outputs(&self) -> Result<BuildOutputs> {
         let files = Arc::new(Readable(self.files.clone()));
         let ignore =
             IgnoreRules::new(Arc::new(MemoryFiles::default()), files.clone(), None).within(environment(self))?;
@@ -39,33 +39,38 @@ impl Project {
     }
 
     /// The rules of the project's own files and repository, without the user's.
-    pub fn ignore_rules(&self) -> Result<IgnoreRules> {
+    pub(crate) fn ignore_rules(&self) -> Result<IgnoreRules> {
         let files = Arc::new(Readable(self.files.clone()));
         let none = ExcludesFile { rules: String::new(), is_of_repository: true };
         IgnoreRules::new(Arc::new(MemoryFiles::default()), files, Some(&none)).within(environment(self))
     }
 }
 
-pub struct Scopes {
+pub(crate) struct Scopes {
     filter: Filter,
     dirs: HashMap<Vec<u8>, Scope>,
 }
 
 impl Scopes {
     /// Selects `paths`, or without any, all. `old` has the earlier versions of the files that hold ignore rules.
-    pub fn new(project: &Project, request: &PathFilter, paths: Vec<Vec<u8>>, old: MemoryFiles) -> Result<Scopes> {
+    pub(crate) fn new(
+        project: &Project,
+        request: &PathFilter,
+        paths: Vec<Vec<u8>>,
+        old: MemoryFiles,
+    ) -> Result<Scopes> {
         let filter = Filter::new(request, Arc::new(old), Arc::new(Readable(project.files.clone())), Vec::new());
         let filter = filter.map_err(|_| Error::Invalid)?.with_paths(paths).within(environment(project))?;
         Ok(Scopes { filter, dirs: HashMap::new() })
     }
 
     /// Selects all that git would not ignore now.
-    pub fn of_project(project: &Project) -> Result<Scopes> {
+    pub(crate) fn of_project(project: &Project) -> Result<Scopes> {
         Scopes::new(project, &PathFilter::default(), Vec::new(), MemoryFiles::default())
     }
 
     /// Returns the scope of the entry at `path` in `side`.
-    pub fn of(&mut self, side: &dyn Files, path: &[u8], is_dir: bool) -> Result<Scope> {
+    pub(crate) fn of(&mut self, side: &dyn Files, path: &[u8], is_dir: bool) -> Result<Scope> {
         let mut scope = self.filter.root_scope();
         for at in path::lineage(path).into_iter().skip(1) {
             if at == path && !is_dir {
@@ -82,19 +87,19 @@ impl Scopes {
     }
 
     /// Says which sources of ignore rules could not be read.
-    pub fn notes(&self) -> Vec<String> {
+    pub(crate) fn notes(&self) -> Vec<String> {
         self.filter.notes()
     }
 }
 
 /// Says how much the versions of a project's files are worth. The ignore rules are read when they are first needed.
-pub struct Worth {
+pub(crate) struct Worth {
     project: Project,
     scopes: Option<Scopes>,
 }
 
 impl Worth {
-    pub fn in_project(project: &Project) -> Worth {
+    pub(crate) fn in_project(project: &Project) -> Worth {
         Worth { project: project.clone(), scopes: None }
     }
 
@@ -110,7 +115,7 @@ impl Worth {
     }
 
     /// Whether a later three-way merge or diff may need this version of a file, and not only its digest.
-    pub fn is_merge_base(&mut self, path: &[u8], size_bytes: u64) -> bool {
+    pub(crate) fn is_merge_base(&mut self, path: &[u8], size_bytes: u64) -> bool {
         let is_ref = path::ancestors(path).any(|(dir, rest)| Part::of(rest).holds_refs() && self.is_repository(dir));
         if is_ref || path::names(path).any(|name| name == GIT) {
             return size_bytes <= MAX_GIT_FILE_BYTES && !is_git_object(path);
@@ -120,18 +125,18 @@ impl Worth {
 
     /// Whether a file is in a directory that has the name of a build directory, and that a rule of its own ignores. So
     /// `data/target` is none just because `data` is ignored.
-    pub fn is_build_output(&mut self, path: &[u8]) -> bool {
+    pub(crate) fn is_build_output(&mut self, path: &[u8]) -> bool {
         build_directory_above(path).is_some_and(|dir| self.scope(path) == Some(Scope::Ignored { top_len: dir.len() }))
     }
 }
 
 /// Whether a file says what git ignores.
-pub fn holds_rules(path: &[u8]) -> bool {
+pub(crate) fn holds_rules(path: &[u8]) -> bool {
     path::file_name(path) == b".gitignore" || path.ends_with(b".git/index") || path.ends_with(b".git/info/exclude")
 }
 
 /// Whether a path is among the objects of a `.git` directory, whose names stand for their content.
-pub fn is_git_object(path: &[u8]) -> bool {
+pub(crate) fn is_git_object(path: &[u8]) -> bool {
     let in_git = path::names(path).skip_while(|name| *name != GIT);
     in_git.take_while(|name| !matches!(*name, b"refs" | b"logs")).any(|name| name == b"objects")
 }

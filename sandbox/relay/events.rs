@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use crate::error::Refusal;
 
 /// The number of connections that one sandbox can have open through the relay.
-pub const MAX_CONNECTIONS: usize = 1024;
+const MAX_CONNECTIONS: usize = 1024;
 /// The number of connections, and separately of denials, that are kept until the caller takes them.
-pub const MAX_EVENTS: usize = 4096;
+const MAX_EVENTS: usize = 4096;
 /// The reason of a denial that a further rule would lift.
 pub const NOT_ALLOWED: &str = "not allowed";
 /// The reason of a failure that only the end of the command has caused.
@@ -134,15 +134,15 @@ pub(crate) struct Events {
 }
 
 impl Events {
-    pub fn deny(&self, host: &str, port: Option<u16>, reason: &str) {
+    pub(crate) fn deny(&self, host: &str, port: Option<u16>, reason: &str) {
         self.push(Connection::new(host, port).refused(Refusal::Denied(reason.to_owned())));
     }
 
-    pub fn push(&self, event: Connection) {
+    pub(crate) fn push(&self, event: Connection) {
         self.state.lock().push(event, Instant::now());
     }
 
-    pub fn push_request(&self, request: SentRequest) {
+    pub(crate) fn push_request(&self, request: SentRequest) {
         let mut state = self.state.lock();
         if state.requests.len() < MAX_EVENTS {
             state.requests.push(request);
@@ -151,12 +151,12 @@ impl Events {
         }
     }
 
-    pub fn take_requests(&self) -> Vec<SentRequest> {
+    pub(crate) fn take_requests(&self) -> Vec<SentRequest> {
         std::mem::take(&mut self.state.lock().requests)
     }
 
     /// Registers a connection, or reports a denial and returns `None` if too many are open.
-    pub fn open(&self, event: Option<Connection>, traffic: Arc<Traffic>) -> Option<ConnectionId> {
+    pub(crate) fn open(&self, event: Option<Connection>, traffic: Arc<Traffic>) -> Option<ConnectionId> {
         let mut state = self.state.lock();
         if state.open.len() >= MAX_CONNECTIONS {
             state.push(event?.refused(Refusal::Denied("too many connections".to_owned())), Instant::now());
@@ -168,13 +168,13 @@ impl Events {
         Some(id)
     }
 
-    pub fn close(&self, id: ConnectionId, refusal: Option<Refusal>) {
+    pub(crate) fn close(&self, id: ConnectionId, refusal: Option<Refusal>) {
         self.state.lock().close(id, refusal);
         self.closed.notify_all();
     }
 
     /// Waits until `deadline` for the open connections to end, and then reports those that have not.
-    pub fn close_all(&self, deadline: Instant) {
+    pub(crate) fn close_all(&self, deadline: Instant) {
         let mut state = self.state.lock();
         self.closed.wait_while_until(&mut state, |state| !state.open.is_empty(), deadline);
         for id in state.open.keys().copied().collect::<Vec<_>>() {
@@ -182,7 +182,7 @@ impl Events {
         }
     }
 
-    pub fn take(&self) -> Vec<Connection> {
+    pub(crate) fn take(&self) -> Vec<Connection> {
         let mut state = self.state.lock();
         let mut events = std::mem::take(&mut state.queue);
         state.queued_denials = 0;

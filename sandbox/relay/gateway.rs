@@ -75,7 +75,7 @@ pub(crate) struct Gateway {
 
 impl Gateway {
     /// Opens the resolver, the published ports, and the listeners for allowed addresses.
-    pub fn open(mut policy: Policy, mut proxies: Vec<Endpoint>, inside: Inside) -> Result<Self, Error> {
+    pub(crate) fn open(mut policy: Policy, mut proxies: Vec<Endpoint>, inside: Inside) -> Result<Self, Error> {
         for proxy in &mut proxies {
             if proxy.host.parse().is_ok_and(takes_loopback) {
                 proxy.host = LOCALHOST.to_owned();
@@ -123,7 +123,7 @@ impl Gateway {
         }
     }
 
-    pub fn add(&self, source: Source) -> io::Result<()> {
+    pub(crate) fn add(&self, source: Source) -> io::Result<()> {
         let socket = match &source {
             Source::Resolver(socket) => socket.as_fd(),
             Source::Monitor(monitor) => monitor.socket.as_fd(),
@@ -135,11 +135,11 @@ impl Gateway {
         Ok(())
     }
 
-    pub fn source(&self, key: u64) -> Option<Arc<Source>> {
+    pub(crate) fn source(&self, key: u64) -> Option<Arc<Source>> {
         self.sources.lock().get(usize::try_from(key).ok()?).cloned()
     }
 
-    pub fn take_sources(&self) -> Vec<Arc<Source>> {
+    pub(crate) fn take_sources(&self) -> Vec<Arc<Source>> {
         std::mem::take(&mut self.sources.lock())
     }
 
@@ -198,7 +198,7 @@ impl Gateway {
         self.listening.lock().iter().any(|own| own.port() == port && takes_loopback(own.ip()))
     }
 
-    pub fn publish(&self, port: u16) -> Result<(), Error> {
+    pub(crate) fn publish(&self, port: u16) -> Result<(), Error> {
         if self.policy.read().publish.contains(&port) {
             return Ok(());
         }
@@ -223,7 +223,7 @@ impl Gateway {
     }
 
     /// Whether to advise publishing a listener of the sandbox. The user's tools must not take it for their proxy.
-    pub fn could_publish(&self, address: SocketAddr) -> bool {
+    pub(crate) fn could_publish(&self, address: SocketAddr) -> bool {
         let port = address.port();
         (LOOPBACK.contains(&address.ip()) || address.ip().is_unspecified())
             && !self.leads_out(port)
@@ -231,14 +231,14 @@ impl Gateway {
             && !self.policy.read().publish.contains(&port)
     }
 
-    pub fn allow_local(&self, port: u16) -> Result<(), Error> {
+    pub(crate) fn allow_local(&self, port: u16) -> Result<(), Error> {
         self.listen_on_all(&LOOPBACK.map(|address| SocketAddr::new(address, port)))?;
         self.policy.write().local.insert(port);
         Ok(())
     }
 
     /// Adds `rules` to the policy.
-    pub fn allow(&self, rules: Vec<Rule>) -> Result<(), Error> {
+    pub(crate) fn allow(&self, rules: Vec<Rule>) -> Result<(), Error> {
         rules.iter().filter_map(Rule::listen_address).try_for_each(|address| self.listen(address))?;
         let added = Policy { hosts: rules.iter().cloned().collect(), ..Policy::default() };
         self.policy.write().hosts.extend(rules);
@@ -264,7 +264,7 @@ impl Gateway {
     }
 
     /// Answers a DNS query. When it returns an address, the listeners for it are ready.
-    pub fn look_up(&self, name: &str, family: Option<Family>) -> Answer {
+    pub(crate) fn look_up(&self, name: &str, family: Option<Family>) -> Answer {
         let mut ports = self.policy.read().ports_of(name);
         if ports.is_empty() && name.rsplit('.').next() == Some(LOCALHOST) {
             // These names mean loopback (RFC 6761), which is the sandbox's own.
@@ -292,7 +292,7 @@ impl Gateway {
     }
 
     /// Where the command's connection to `destination` leads, if the rules allow it.
-    pub fn route(&self, destination: SocketAddr) -> Option<Route> {
+    pub(crate) fn route(&self, destination: SocketAddr) -> Option<Route> {
         if destination == RESOLVER {
             return Some(Route::Resolver);
         }
@@ -301,7 +301,7 @@ impl Gateway {
     }
 
     /// Where a request to the stand-in for the user's proxy leads. A denial is reported.
-    pub fn route_for_proxy(&self, target: &Endpoint) -> Option<Route> {
+    pub(crate) fn route_for_proxy(&self, target: &Endpoint) -> Option<Route> {
         let Endpoint { host, port } = target;
         let address = if let Ok(address) = host.parse::<IpAddr>() {
             address.to_canonical()
@@ -332,13 +332,13 @@ impl Gateway {
     }
 
     /// Whether an allowed name may lead to `address`, which is not public.
-    pub fn allows_internal(&self, address: SocketAddr) -> bool {
+    pub(crate) fn allows_internal(&self, address: SocketAddr) -> bool {
         let policy = self.policy.read();
         policy.allows_address(address) || policy.allows_local(address)
     }
 
     /// Reports a denial, unless the command only tried to reach a server of its own.
-    pub fn deny(&self, destination: SocketAddr, reason: &str) {
+    pub(crate) fn deny(&self, destination: SocketAddr, reason: &str) {
         let host = self.host_of(destination.ip());
         let port = destination.port();
         let is_proxy = self.proxies.contains(&Endpoint::new(&host, port));
@@ -390,7 +390,7 @@ impl Gateway {
         self.stand_ins.lock().name_of(address).map(str::to_owned)
     }
 
-    pub fn connect_inside(&self, address: SocketAddr) -> io::Result<TcpStream> {
+    pub(crate) fn connect_inside(&self, address: SocketAddr) -> io::Result<TcpStream> {
         let socket = self.inside_socket(address, SocketType::STREAM)?;
         socket.connect_timeout(&address.into(), INSIDE_CONNECT_TIMEOUT)?;
         Ok(socket.into())

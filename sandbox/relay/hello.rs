@@ -22,12 +22,12 @@ pub(crate) struct HelloCheck {
 }
 
 impl HelloCheck {
-    pub fn new(name: &str, port: u16) -> Self {
+    pub(crate) fn new(name: &str, port: u16) -> Self {
         Self { name: name.to_owned(), port, held: Vec::new(), parsed_bytes: 0, acceptor: Acceptor::default() }
     }
 
     /// Takes the client's next bytes. Returns all of them so far once they may be sent, which ends the check.
-    pub fn feed(&mut self, bytes: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
+    pub(crate) fn feed(&mut self, bytes: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
         self.held.extend_from_slice(bytes);
         // A record starts with its type and the major version 3. Some servers skip an alert before the ClientHello or
         // ignore the version, so every type counts, and on the HTTPS port every version.

@@ -43,12 +43,10 @@ mod services;
 mod session;
 mod stand_in;
 
-pub use error::Error;
-pub use events::{Connection, MAX_CONNECTIONS, MAX_EVENTS, NOT_ALLOWED, OVERFLOW_HOST, PUBLISHED_HOST};
-pub use events::{SANDBOX_ENDED, SentRequest};
+pub use events::{Connection, NOT_ALLOWED, OVERFLOW_HOST, PUBLISHED_HOST, SANDBOX_ENDED, SentRequest};
 pub use gateway::Inside;
 pub use namespace::prepare_namespace;
 pub use proxy::PROXY_VARIABLES;
 pub use rules::{HostSet, Rules, SETS, check_host};
 pub use server::Relay;
-pub use stand_in::{MAX_NAMES, RESOLV_CONF};
+pub use stand_in::RESOLV_CONF;

@@ -45,7 +45,7 @@ pub(crate) struct Lookups(Mutex<HashMap<String, Arc<Entry>>>);
 
 impl Lookups {
     /// Behind a proxy, public names often do not resolve here, so the failure is cached too.
-    pub fn resolve(&self, name: &str, has_proxy: bool) -> io::Result<Vec<Resolved>> {
+    pub(crate) fn resolve(&self, name: &str, has_proxy: bool) -> io::Result<Vec<Resolved>> {
         let entry = self.0.lock().entry(name.to_owned()).or_default().clone();
         let mut state = entry.state.lock();
         let is_fresh = state.resolved_at.is_some_and(|time| time.elapsed() < CACHE_TIME);

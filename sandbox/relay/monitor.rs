@@ -78,7 +78,7 @@ pub(crate) struct Monitor {
 
 impl Monitor {
     /// Takes the sockets out of the descriptor that [`create`] returned.
-    pub fn unpack(bundle: OwnedFd) -> io::Result<Vec<Self>> {
+    pub(crate) fn unpack(bundle: OwnedFd) -> io::Result<Vec<Self>> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(KINDS.len()))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
@@ -87,12 +87,12 @@ impl Monitor {
         Ok(sockets.zip(KINDS).map(|(socket, kind)| Self { socket, kind }).collect())
     }
 
-    pub fn is_for_udp(&self) -> bool {
+    pub(crate) fn is_for_udp(&self) -> bool {
         matches!(self.kind, Kind::Icmp4 | Kind::Icmp6)
     }
 
     /// Reads one packet without waiting. Returns the refused destination, if the packet names one.
-    pub fn read(&self) -> io::Result<Option<SocketAddr>> {
+    pub(crate) fn read(&self) -> io::Result<Option<SocketAddr>> {
         let mut packet = [0; 128];
         let (length, _, sender) = rustix::net::recvfrom(&self.socket, &mut packet, RecvFlags::DONTWAIT)?;
         let sender = sender.and_then(|sender| SocketAddr::try_from(sender).ok());

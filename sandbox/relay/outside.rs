@@ -34,11 +34,11 @@ pub(crate) struct Outside {
 }
 
 impl Outside {
-    pub fn new(proxies: Proxies) -> Self {
+    pub(crate) fn new(proxies: Proxies) -> Self {
         Self { proxies, lookups: Lookups::default() }
     }
 
-    pub fn connect_address(&self, address: SocketAddr) -> Result<Upstream, Refusal> {
+    pub(crate) fn connect_address(&self, address: SocketAddr) -> Result<Upstream, Refusal> {
         let host = address.ip().to_string();
         match self.proxies.choose(&host, address.port())? {
             Some(proxy) => through_proxy(proxy, &host, address.port()),
@@ -47,7 +47,7 @@ impl Outside {
     }
 
     /// Connects to an address of `name` that is public, or that `is_allowed` accepts.
-    pub fn connect_name(
+    pub(crate) fn connect_name(
         &self,
         name: &str,
         port: u16,

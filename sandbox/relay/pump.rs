@@ -31,18 +31,18 @@ pub(crate) struct Ending {
 }
 
 impl Ending {
-    pub fn new() -> io::Result<Self> {
+    pub(crate) fn new() -> io::Result<Self> {
         Ok(Self { signal: rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?, deadline: OnceLock::new() })
     }
 
     /// Returns the time by which all connections must be closed.
-    pub fn begin(&self) -> Instant {
+    pub(crate) fn begin(&self) -> Instant {
         let deadline = *self.deadline.get_or_init(|| Instant::now() + DRAIN_TIME);
         let _ = rustix::io::write(&self.signal, &1_u64.to_ne_bytes());
         deadline
     }
 
-    pub fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         self.deadline.get().copied()
     }
 }
@@ -89,17 +89,17 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    pub fn new(check: Option<HelloCheck>) -> Self {
+    pub(crate) fn new(check: Option<HelloCheck>) -> Self {
         Self { buffer: Vec::new(), written_bytes: 0, check, end: None, state: State::Open }
     }
 
     /// A direction in which nothing more may pass.
-    pub fn finished() -> Self {
+    pub(crate) fn finished() -> Self {
         Self { state: State::Done, ..Self::new(None) }
     }
 
     /// Reads until the check has passed, the sender has ended or `deadline` has come.
-    pub fn await_check(&mut self, sender: &TcpStream, deadline: Instant) -> Result<(), Refusal> {
+    pub(crate) fn await_check(&mut self, sender: &TcpStream, deadline: Instant) -> Result<(), Refusal> {
         while self.check.is_some() && self.end.is_none() && Instant::now() < deadline {
             wait(&mut [PollFd::new(sender, PollFlags::IN)], Some(deadline))?;
             self.read(sender)?;
@@ -189,7 +189,7 @@ pub(crate) struct Pump<'a> {
 
 impl Pump<'_> {
     /// Copies until both directions have ended. `outbound` may already hold the first bytes from inside.
-    pub fn run(&self, mut outbound: Flow) -> Result<(), Refusal> {
+    pub(crate) fn run(&self, mut outbound: Flow) -> Result<(), Refusal> {
         tune(self.inside);
         tune(self.outside);
         let mut inbound = Flow::new(None);

@@ -101,7 +101,7 @@ impl Rule {
     }
 
     /// The address to listen on for a rule about addresses. A range needs the unspecified address.
-    pub fn listen_address(&self) -> Option<SocketAddr> {
+    pub(crate) fn listen_address(&self) -> Option<SocketAddr> {
         let Target::Range(range) = self.target else { return None };
         let address = match range {
             _ if range.prefix_len() == range.max_prefix_len() => range.addr(),
@@ -213,7 +213,7 @@ pub(crate) struct Policy {
 
 impl Policy {
     /// Allows what every element of `layers` allows, or nothing if there is none.
-    pub fn new(layers: &[Rules]) -> Result<Self, Error> {
+    pub(crate) fn new(layers: &[Rules]) -> Result<Self, Error> {
         let layers = layers.iter().map(Self::of_layer).collect::<Result<Vec<_>, _>>()?;
         Ok(layers.into_iter().reduce(|left, right| left.intersect(&right)).unwrap_or_default())
     }
@@ -245,7 +245,7 @@ impl Policy {
     }
 
     /// The allowed ports of a name, which is in lower case and has no trailing dot.
-    pub fn ports_of(&self, name: &str) -> BTreeSet<u16> {
+    pub(crate) fn ports_of(&self, name: &str) -> BTreeSet<u16> {
         if !is_host_name(name) {
             return BTreeSet::new();
         }
@@ -253,12 +253,12 @@ impl Policy {
     }
 
     /// Whether an address or a range allows `address`.
-    pub fn allows_address(&self, address: SocketAddr) -> bool {
+    pub(crate) fn allows_address(&self, address: SocketAddr) -> bool {
         self.covers(&Rule { target: Target::Range(address.ip().into()), port: address.port() })
     }
 
     /// Whether `address` is an allowed port of this machine's loopback.
-    pub fn allows_local(&self, address: SocketAddr) -> bool {
+    pub(crate) fn allows_local(&self, address: SocketAddr) -> bool {
         address.ip().is_loopback() && self.local.contains(&address.port())
     }
 }

@@ -20,7 +20,7 @@ struct Reading {
 }
 
 impl Services {
-    pub fn has(&self, port: u16) -> bool {
+    pub(crate) fn has(&self, port: u16) -> bool {
         let mut reading = self.0.lock();
         reading.take_if(|reading| reading.at.elapsed() > LIFETIME);
         let read = || {

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 pub const RESOLV_CONF: &str = "nameserver 198.18.0.1\nsearch .\n";
 
 /// The number of different allowed names that one sandbox can look up.
-pub const MAX_NAMES: usize = 1024;
+const MAX_NAMES: usize = 1024;
 
 pub(crate) const OWN_V4: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 pub(crate) const OWN_V6: Ipv6Addr = Ipv6Addr::new(0xfd6e, 0x6578, 0x7573, 0, 0, 0, 0, 1);
@@ -37,7 +37,7 @@ pub(crate) struct StandIns {
 
 impl StandIns {
     /// Returns the address of `name`, or `None` if there are too many names.
-    pub fn assign(&mut self, name: &str, family: Family) -> Option<IpAddr> {
+    pub(crate) fn assign(&mut self, name: &str, family: Family) -> Option<IpAddr> {
         if self.names.len() < MAX_NAMES && !self.names.iter().any(|known| known == name) {
             self.names.push(name.to_owned());
         }
@@ -45,7 +45,7 @@ impl StandIns {
         Some(address_at(index, family))
     }
 
-    pub fn name_of(&self, address: IpAddr) -> Option<&str> {
+    pub(crate) fn name_of(&self, address: IpAddr) -> Option<&str> {
         let offset = match address {
             IpAddr::V4(address) => u128::from(address.to_bits().checked_sub(FIRST_V4.to_bits())?),
             IpAddr::V6(address) => address.to_bits().checked_sub(FIRST_V6.to_bits())?,
@@ -54,7 +54,7 @@ impl StandIns {
     }
 
     /// Every name with its address in `family`.
-    pub fn iter(&self, family: Family) -> impl Iterator<Item = (&str, IpAddr)> {
+    pub(crate) fn iter(&self, family: Family) -> impl Iterator<Item = (&str, IpAddr)> {
         self.names.iter().enumerate().map(move |(index, name)| (name.as_str(), address_at(index, family)))
     }
 }

@@ -16,18 +16,18 @@ struct Affected {
 
 /// The causes so far.
 #[derive(Default)]
-pub struct Notes(BTreeMap<String, Affected>);
+pub(crate) struct Notes(BTreeMap<String, Affected>);
 
 impl Notes {
     /// Records that `cause` has affected the entry at `path`.
-    pub fn add(&mut self, cause: &str, path: &[u8]) {
+    pub(crate) fn add(&mut self, cause: &str, path: &[u8]) {
         let cause = if self.0.len() < MAX_CAUSES || self.0.contains_key(cause) { cause } else { OTHER_CAUSES };
         self.0.entry(cause.to_owned()).or_insert_with(|| Affected { first: show(path).to_string(), count: 0 }).count +=
             1;
     }
 
     /// Reports each cause once.
-    pub fn report(&self, report: Report<'_>) {
+    pub(crate) fn report(&self, report: Report<'_>) {
         for (cause, Affected { first, count }) in &self.0 {
             match count - 1 {
                 0 => report(&format!("{cause}: {first}")),

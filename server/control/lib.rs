@@ -43,29 +43,24 @@ pub use nexus_remote::lines::MAX_REQUEST_BYTES;
 pub use progress::with_progress;
 pub use quotas::{QuotaRequest, QuotaStatus};
 pub use reply::{MountedTree, Parts, Reply};
-pub use request::BackupRequest;
-pub use request::{Request, StoreLimitsText, StorePlace};
-pub use runs::{AddedStep, PlainDirectories, PlainDirectory, StepCause, StepNews, UndoRecord};
+pub use request::{BackupRequest, Request, StoreLimitsText, StorePlace};
 pub use runs::{
-    AtomicUndo, Choice, FileSides, GitCounts, PauseStatus, PickedHunks, RevertScope, RunPart, StepFile, StepStatus,
-    Timeline,
+    AddedStep, AtomicUndo, ChangeCounts, Choice, Confinement, Decision, DirectoryIdentity, FileSides, GitCounts,
+    Granted, HeldBy, HeldOutcome, HoldReport, HoldStep, NewRun, PauseStatus, PickedHunks, PlainDirectories,
+    PlainDirectory, PortGrant, PortOutcome, PrivateFolder, RevertScope, RunKind, RunPart, RunPointStatus, RunReply,
+    RunRequest, RunSelector, RunState, RunStatus, SavedSpace, StepCause, StepFile, StepNews, StepStatus, Timeline,
+    UndoRecord, VersionStatus, WorkspaceOrigin,
 };
-pub use runs::{
-    ChangeCounts, Confinement, DirectoryIdentity, NewRun, PrivateFolder, RunKind, RunPointStatus, RunReply, RunRequest,
-    RunSelector, RunState, RunStatus, SavedSpace, VersionStatus,
-};
-pub use runs::{Decision, Granted, HeldBy, HeldOutcome, HoldReport, HoldStep, PortGrant, PortOutcome, WorkspaceOrigin};
-pub use server::{ControlSocket, Incoming, Peer, Responder, answer_line, denial};
-pub use server::{encode_reply, known_request};
+pub use server::{ControlSocket, Incoming, Peer, Responder, answer_line, denial, encode_reply, known_request};
 pub use socket::Listener;
 pub use status::{
     AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, ServerStatus, SpaceStatus, Status,
     StoreStatus, ZoneStatus,
 };
-pub use token::with_newest_token;
-pub use token::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, Token};
-pub use zones::{BackupFlaw, NewShare, StoreAccess, StoreBackupList, ZoneStoreMap, ZoneStoreSetup};
+pub use token::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, Token, with_newest_token};
+use zones::StoreBackupList;
 pub use zones::{
-    FailedZoneStatus, LostFileStatus, LostFiles, NestedMembership, OfflineWork, RepairReport, SharedZoneStatus,
-    UnjoinedZone, ZoneChange, ZoneConflictStatus, ZoneMember, ZoneRequest,
+    BackupFlaw, FailedZoneStatus, LostFileStatus, LostFiles, NestedMembership, NewShare, OfflineWork, RepairReport,
+    SharedZoneStatus, StoreAccess, UnjoinedZone, ZoneChange, ZoneConflictStatus, ZoneMember, ZoneRequest, ZoneStoreMap,
+    ZoneStoreSetup,
 };

@@ -34,7 +34,7 @@ pub fn services_reply(answer: Response, parts: &mut Parts<'_>) -> CodedResult<Re
 pub(super) struct Pieces(String);
 
 impl Pieces {
-    pub fn add(&mut self, part: Reply) -> CodedResult<()> {
+    pub(crate) fn add(&mut self, part: Reply) -> CodedResult<()> {
         match part {
             Reply::Text { text } if self.0.len() + text.len() <= MAX_ANSWER_BYTES => self.0.push_str(&text),
             Reply::Text { .. } => {
@@ -46,7 +46,7 @@ impl Pieces {
     }
 
     /// Returns what `reply` stands for.
-    pub fn finish(self, reply: Reply) -> serde_json::Result<Reply> {
+    pub(crate) fn finish(self, reply: Reply) -> serde_json::Result<Reply> {
         if self.0.is_empty() {
             Ok(reply)
         } else {

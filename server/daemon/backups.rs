@@ -5,7 +5,7 @@ use nexus::backup::KeepPolicy;
 use nexus_control::{BackupRequest, Reply, Request};
 use nexus_errors::{CodedResult, error};
 
-pub fn answer(volume: &Volume, request: BackupRequest) -> CodedResult<Reply> {
+pub(crate) fn answer(volume: &Volume, request: BackupRequest) -> CodedResult<Reply> {
     let stores = volume.store_manager();
     match request {
         BackupRequest::List => {
@@ -32,14 +32,14 @@ pub fn answer(volume: &Volume, request: BackupRequest) -> CodedResult<Reply> {
 }
 
 /// The error for a request that needs backups.
-pub fn none() -> nexus_errors::CodedError {
+pub(crate) fn none() -> nexus_errors::CodedError {
     error!(InvalidState, "this volume makes no backups").hint(
         "give it a store with `nexus-fuse store add NAME URL --backups`, and mount it without `--store-backup none`",
     )
 }
 
 /// Refuses the requests that would change a mounted backup, or start anything in it.
-pub fn check_allowed(volume: &Volume, request: &Request) -> CodedResult<()> {
+pub(crate) fn check_allowed(volume: &Volume, request: &Request) -> CodedResult<()> {
     let hint = match request {
         _ if volume.shown_backup().is_none() => return Ok(()),
         Request::Suspend { .. } | Request::Resume | Request::Unmount | Request::Restart { .. } => return Ok(()),

@@ -59,7 +59,7 @@ impl Trend {
 
 impl StoreMonitor {
     /// A monitor that samples in the background until it is dropped.
-    pub fn start(volume: &Arc<Volume>, attachments: &Arc<Attachments>) -> Arc<StoreMonitor> {
+    pub(crate) fn start(volume: &Arc<Volume>, attachments: &Arc<Attachments>) -> Arc<StoreMonitor> {
         let monitor = Arc::<StoreMonitor>::default();
         let weak = Arc::downgrade(&monitor);
         let volume = Arc::downgrade(volume);
@@ -82,7 +82,7 @@ impl StoreMonitor {
     }
 
     /// Samples the counters, and returns a condition for each failing store or attached bucket.
-    pub fn sample(&self, volume: &Volume, attachments: &[Listed]) -> Vec<Condition> {
+    pub(crate) fn sample(&self, volume: &Volume, attachments: &[Listed]) -> Vec<Condition> {
         let mut trends = self.0.lock();
         let own = volume.store_manager().default_traffic().map(|traffic| (DEFAULT_STORE.to_owned(), traffic));
         let added = volume.store_manager().added().into_iter().map(|state| (state.store.name, state.traffic));

@@ -39,7 +39,7 @@ mod stores;
 pub mod zones;
 
 pub use admission::zone_owners::ZoneOwners;
-pub use handler::{Clients, VolumeServer, exiting};
+pub use handler::{VolumeServer, exiting};
 pub use private_paths::credentials_in_home;
 pub use served::Served;
 pub use settings::{Extras, ServerSettings};

@@ -12,7 +12,7 @@ use nexus_kernel::FileId;
 
 use crate::mountinfo;
 
-pub fn add(
+pub(crate) fn add(
     volume: &Volume,
     name: &str,
     place: StorePlace,
@@ -28,7 +28,7 @@ pub fn add(
 }
 
 /// Parses and checks the store that a request names.
-pub fn location(place: StorePlace) -> CodedResult<StoreLocation> {
+pub(crate) fn location(place: StorePlace) -> CodedResult<StoreLocation> {
     let compression = parse(place.compression.as_deref(), parse_compression)?.unwrap_or_default();
     let key = parse(place.key.as_deref(), str::parse)?.map(|source| KeyUse { source, mark: String::new() });
     let coding = Codec { compression, key };
@@ -39,7 +39,7 @@ pub fn location(place: StorePlace) -> CodedResult<StoreLocation> {
 }
 
 /// Refuses a directory in a Nexus mount, where the daemon could wait for itself.
-pub fn check_outside_mounts(url: &StoreUrl) -> CodedResult<()> {
+pub(crate) fn check_outside_mounts(url: &StoreUrl) -> CodedResult<()> {
     if let Some(folder) = url.folder() {
         let real = nexus::stores::resolve_symlinks(folder)?;
         if let Some(mount) = mountinfo::mount_around(&real, None) {
@@ -51,13 +51,13 @@ pub fn check_outside_mounts(url: &StoreUrl) -> CodedResult<()> {
     Ok(())
 }
 
-pub fn place(volume: &Volume, files: &[FileId], store: Option<&str>, fsync: Option<&str>) -> CodedResult<Reply> {
+pub(crate) fn place(volume: &Volume, files: &[FileId], store: Option<&str>, fsync: Option<&str>) -> CodedResult<Reply> {
     let fsync = parse(fsync, parse_fsync)?;
     let changed = volume.placement_manager().set(files, store, fsync)?;
     Ok(Reply::Placed { changed })
 }
 
-pub fn limits_change(text: &StoreLimitsText) -> CodedResult<LimitsChange> {
+pub(crate) fn limits_change(text: &StoreLimitsText) -> CodedResult<LimitsChange> {
     Ok(LimitsChange {
         max_requests: parse(text.max_requests.as_deref(), str::parse)?,
         upload: parse(text.upload.as_deref(), str::parse)?,
@@ -66,6 +66,6 @@ pub fn limits_change(text: &StoreLimitsText) -> CodedResult<LimitsChange> {
 }
 
 /// Parses a setting, if it is given.
-pub fn parse<T, E: Display>(text: Option<&str>, parser: fn(&str) -> Result<T, E>) -> CodedResult<Option<T>> {
+pub(crate) fn parse<T, E: Display>(text: Option<&str>, parser: fn(&str) -> Result<T, E>) -> CodedResult<Option<T>> {
     text.map(parser).transpose().or_code(ErrorCode::InvalidInput)
 }

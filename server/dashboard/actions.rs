@@ -19,7 +19,7 @@ use super::pages::Query;
 const MAX_NAMED: usize = 20;
 
 /// Performs an action, and describes its result.
-pub fn perform(client: &Client, action: &str, query: &Query) -> CodedResult<Html> {
+pub(crate) fn perform(client: &Client, action: &str, query: &Query) -> CodedResult<Html> {
     match action {
         _ if client.read_only => Err(error!(PermissionDenied, "this login is read-only")),
         "merge" => merge(client, query),

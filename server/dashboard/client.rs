@@ -15,14 +15,14 @@ use nexus_services::api::{self, Level, Response, UndoInfo};
 use super::Backend;
 use crate::history::History;
 
-pub const STOPPING: &str = "the daemon is stopping";
+pub(crate) const STOPPING: &str = "the daemon is stopping";
 
-pub fn unexpected() -> CodedError {
+pub(crate) fn unexpected() -> CodedError {
     error!(Protocol, "unexpected reply from the daemon")
 }
 
 /// A caller who has just been authenticated.
-pub struct Client {
+pub(crate) struct Client {
     backend: Weak<dyn Backend>,
     /// It comes from the counters in [`Status`], so it is shown only together with that.
     pub history: Arc<History>,
@@ -31,16 +31,16 @@ pub struct Client {
 }
 
 impl Client {
-    pub fn new(backend: Weak<dyn Backend>, history: Arc<History>, caller: Caller, read_only: bool) -> Client {
+    pub(crate) fn new(backend: Weak<dyn Backend>, history: Arc<History>, caller: Caller, read_only: bool) -> Client {
         Client { backend, history, caller, read_only }
     }
 
     /// Pages use this to avoid requests that would be refused, each of which would be logged as a denial.
-    pub fn is_operator(&self) -> bool {
+    pub(crate) fn is_operator(&self) -> bool {
         self.caller.level >= Level::Operator
     }
 
-    pub fn principal(&self) -> &str {
+    pub(crate) fn principal(&self) -> &str {
         self.caller.principal.as_deref().unwrap_or("owner")
     }
 
@@ -58,37 +58,37 @@ impl Client {
         })
     }
 
-    pub fn call<T>(&self, call: Call<T>) -> CodedResult<T> {
+    pub(crate) fn call<T>(&self, call: Call<T>) -> CodedResult<T> {
         (call.read)(self.ask(call.request)?)
     }
 
-    pub fn status(&self) -> CodedResult<Status> {
+    pub(crate) fn status(&self) -> CodedResult<Status> {
         let Reply::Status(status) = self.ask(Request::Status)? else { return Err(unexpected()) };
         Ok(*status)
     }
 
-    pub fn quotas(&self) -> CodedResult<Vec<QuotaStatus>> {
+    pub(crate) fn quotas(&self) -> CodedResult<Vec<QuotaStatus>> {
         let request = Request::Quota { ask: QuotaRequest::List { dir: None } };
         let Reply::Quotas { quotas } = self.ask(request)? else { return Err(unexpected()) };
         Ok(quotas)
     }
 
-    pub fn services(&self, ask: api::Request) -> CodedResult<Response> {
+    pub(crate) fn services(&self, ask: api::Request) -> CodedResult<Response> {
         let Reply::Services { answer } = self.ask(Request::Services { ask })? else { return Err(unexpected()) };
         Ok(answer)
     }
 
-    pub fn snapshots(&self, ask: SnapshotRequest) -> CodedResult<SnapshotReply> {
+    pub(crate) fn snapshots(&self, ask: SnapshotRequest) -> CodedResult<SnapshotReply> {
         let Reply::Snapshots { answer } = self.ask(Request::Snapshots { ask })? else { return Err(unexpected()) };
         Ok(answer)
     }
 
     /// A request loads the service that it needs, which looking at a page must not do.
-    pub fn is_loaded(&self, service: &str) -> CodedResult<bool> {
+    pub(crate) fn is_loaded(&self, service: &str) -> CodedResult<bool> {
         Ok(self.backend()?.is_loaded(service))
     }
 
-    pub fn undo(&self, agent: &str, last: bool, dry_run: bool) -> CodedResult<UndoInfo> {
+    pub(crate) fn undo(&self, agent: &str, last: bool, dry_run: bool) -> CodedResult<UndoInfo> {
         if !self.is_loaded("agents")? {
             return Err(error!(InvalidState, "the service agents is not loaded"));
         }
@@ -98,23 +98,23 @@ impl Client {
         }
     }
 
-    pub fn merge(&self, name: &str, prefer: Option<MergeSide>, dry_run: bool) -> CodedResult<ChangeReport> {
+    pub(crate) fn merge(&self, name: &str, prefer: Option<MergeSide>, dry_run: bool) -> CodedResult<ChangeReport> {
         let (name, selection) = (name.to_owned(), PathSelection::default());
         self.report(SnapshotRequest::Merge { name, selection, prefer, dry_run, again: false })
     }
 
     /// The paths that have changed since a snapshot, or in a branch.
-    pub fn changes(&self, from: NameRef) -> CodedResult<ChangeReport> {
+    pub(crate) fn changes(&self, from: NameRef) -> CodedResult<ChangeReport> {
         self.report(diff(from, DiffDetail::Names))
     }
 
     /// The patch of those changes. It is abandoned once it is longer than `max_bytes`.
-    pub fn patch(&self, from: NameRef, max_bytes: usize) -> CodedResult<Vec<u8>> {
+    pub(crate) fn patch(&self, from: NameRef, max_bytes: usize) -> CodedResult<Vec<u8>> {
         Ok(self.patch_and_report(diff(from, DiffDetail::Patch).into(), max_bytes)?.0)
     }
 
     /// The result of a request for a patch, which is abandoned once it is longer than `max_bytes`.
-    pub fn patch_and_report(&self, request: Request, max_bytes: usize) -> CodedResult<(Vec<u8>, ChangeReport)> {
+    pub(crate) fn patch_and_report(&self, request: Request, max_bytes: usize) -> CodedResult<(Vec<u8>, ChangeReport)> {
         let mut patch = Vec::new();
         let mut report = ChangeReport::default();
         let result = self.stream(request, &mut |part| {

@@ -9,14 +9,14 @@ use nexus_control::{BOUNDS_US, OperationCounters};
 use parking_lot::Mutex;
 
 /// Reads the counters of FUSE requests, by operation.
-pub type ReadCounters = fn() -> BTreeMap<String, OperationCounters>;
+pub(crate) type ReadCounters = fn() -> BTreeMap<String, OperationCounters>;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The ends of an hour's intervals.
 const MAX_SAMPLES: usize = 361;
 
 /// The activity in one interval.
-pub struct Point {
+pub(crate) struct Point {
     /// How many seconds ago it started and ended.
     pub age_sec: (f64, f64),
     pub requests_per_sec: f64,
@@ -83,14 +83,14 @@ fn latency_us(counts: &[f64], mut rank: f64) -> f64 {
 }
 
 /// The recent samples. Dropping it ends the thread that takes them.
-pub struct History {
+pub(crate) struct History {
     samples: Arc<Mutex<VecDeque<Sample>>>,
     counters: ReadCounters,
     _stop: Sender<()>,
 }
 
 impl History {
-    pub fn start(counters: ReadCounters) -> History {
+    pub(crate) fn start(counters: ReadCounters) -> History {
         let samples = Arc::new(Mutex::new(VecDeque::from([Sample::now(counters)])));
         let ((stop, stopped), shared) = (channel(), samples.clone());
         let sample = move || {
@@ -105,7 +105,7 @@ impl History {
     }
 
     /// The intervals up to now, oldest first.
-    pub fn points(&self) -> Vec<Point> {
+    pub(crate) fn points(&self) -> Vec<Point> {
         let (mut samples, current) = (self.samples.lock().clone(), Sample::now(self.counters));
         let now = current.time;
         // A very short last interval would make the plots jump.

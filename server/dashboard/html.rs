@@ -17,7 +17,7 @@ pub(super) use cells;
 
 /// The colour of a badge or note.
 #[derive(Clone, Copy)]
-pub enum Tone {
+pub(crate) enum Tone {
     Plain,
     Good,
     Warning,
@@ -36,25 +36,25 @@ impl ToHtml for Tone {
 }
 
 /// A name or message, with its control characters and invalid UTF-8 made visible.
-pub fn text(name: &(impl AsRef<OsStr> + ?Sized)) -> String {
+pub(crate) fn text(name: &(impl AsRef<OsStr> + ?Sized)) -> String {
     printable(name).to_string()
 }
 
 /// Like [`text`], for a line of content, which keeps its tabs.
-pub fn line(bytes: &[u8]) -> String {
+pub(crate) fn line(bytes: &[u8]) -> String {
     bytes.split(|byte| *byte == b'\t').map(|field| Printable(field).to_string()).collect::<Vec<_>>().join("\t")
 }
 
-pub fn code(name: &(impl AsRef<OsStr> + ?Sized)) -> Html {
+pub(crate) fn code(name: &(impl AsRef<OsStr> + ?Sized)) -> Html {
     html! { code { (text(name)) } }
 }
 
-pub fn badge(tone: Tone, keyword: impl ToString) -> Html {
+pub(crate) fn badge(tone: Tone, keyword: impl ToString) -> Html {
     html! { span.badge.(tone) { (keyword.to_string().replace('_', " ")) } }
 }
 
 /// A message, with the commands that it quotes in backticks set as code.
-pub fn note(tone: Tone, message: &str) -> Html {
+pub(crate) fn note(tone: Tone, message: &str) -> Html {
     let (mut rest, mut parts) = (message, Vec::new());
     while let Some((before, after)) = rest.split_once("`nexus-fuse ")
         && let Some((arguments, after)) = after.split_once('`')
@@ -66,44 +66,44 @@ pub fn note(tone: Tone, message: &str) -> Html {
 }
 
 /// A time in seconds since 1970. The script converts it to the browser's time zone.
-pub fn time(sec: i64) -> Html {
+pub(crate) fn time(sec: i64) -> Html {
     let utc = date::rfc3339(sec);
     html! { time datetime=(utc) { (utc) } }
 }
 
 /// The name of a page or action, with its arguments.
-pub fn address(name: &str, query: &[(&str, &str)]) -> String {
+pub(crate) fn address(name: &str, query: &[(&str, &str)]) -> String {
     format!("{name}?{}", serde_urlencoded::to_string(query).unwrap_or_default())
 }
 
-pub fn link(page: &str, query: &[(&str, &str)]) -> String {
+pub(crate) fn link(page: &str, query: &[(&str, &str)]) -> String {
     format!("#/{}", address(page, query))
 }
 
 /// A button that asks for confirmation, and then posts to the [`address`] of an action.
-pub fn button(class: &str, label: &str, action: &str, question: &str) -> Html {
+pub(crate) fn button(class: &str, label: &str, action: &str, question: &str) -> Html {
     html! { button.(class) type="button" data-action=(action) data-confirm=(text(question)) { (label) } }
 }
 
-pub fn heading(title: &str, summary: impl ToHtml) -> Html {
+pub(crate) fn heading(title: &str, summary: impl ToHtml) -> Html {
     html! { hgroup { h1 tabindex="-1" { (text(title)) } p { (summary) } } }
 }
 
-pub fn card(title: &str, content: Html) -> Html {
+pub(crate) fn card(title: &str, content: Html) -> Html {
     html! { section.card { h2 { (text(title)) } (content) } }
 }
 
 /// Says why there is nothing to show, and which command changes that, if any does.
-pub fn empty(explanation: &str, command: Option<&str>) -> Html {
+pub(crate) fn empty(explanation: &str, command: Option<&str>) -> Html {
     html! { div.empty { p { (explanation) } @if let Some(command) = command { code { "nexus-fuse " (command) } } } }
 }
 
-pub fn facts<const N: usize>(labels: [&str; N], values: [Html; N]) -> Html {
+pub(crate) fn facts<const N: usize>(labels: [&str; N], values: [Html; N]) -> Html {
     html! { dl.facts { @for (label, value) in labels.iter().zip(values) { div { dt { (label) } dd { (value) } } } } }
 }
 
 /// A table, or `None` if it has no rows. On a narrow screen, each cell shows its own label.
-pub fn table<const N: usize>(labels: [&str; N], rows: impl ExactSizeIterator<Item = [Html; N]>) -> Option<Html> {
+pub(crate) fn table<const N: usize>(labels: [&str; N], rows: impl ExactSizeIterator<Item = [Html; N]>) -> Option<Html> {
     let total = rows.len();
     (total > 0).then(|| {
         html! {

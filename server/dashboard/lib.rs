@@ -29,8 +29,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer};
 use tokio_rustls::rustls::{ServerConfig, crypto};
 
 use crate::http::server::{HttpServer, Site};
-use history::History;
-pub use history::ReadCounters;
+use history::{History, ReadCounters};
 pub use logins::LINK_LIFETIME;
 use logins::Login;
 use routes::App;

@@ -19,7 +19,7 @@ const MAX_PER_PRINCIPAL: usize = 16;
 const MAX_ENTRIES: usize = 1024;
 
 /// Whom a browser acts as.
-pub struct Login {
+pub(crate) struct Login {
     /// The credential with which the link was requested.
     pub peer: Peer,
     /// Whom it identified then.
@@ -44,11 +44,11 @@ impl Entry {
 
 /// The codes and tokens of one listener, oldest first.
 #[derive(Default)]
-pub struct Logins(Mutex<Vec<Entry>>);
+pub(crate) struct Logins(Mutex<Vec<Entry>>);
 
 impl Logins {
     /// Returns a new code.
-    pub fn invite(&self, login: Login, now: Instant) -> CodedResult<String> {
+    pub(crate) fn invite(&self, login: Login, now: Instant) -> CodedResult<String> {
         let (code, mut entries) =
             (new_secret().ok_or_else(|| error!(Io, "cannot get random bytes for a link"))?, self.0.lock());
         entries.retain(|entry| now < entry.expires);
@@ -66,19 +66,19 @@ impl Logins {
     }
 
     /// Uses up a code, and returns a token for `origin`.
-    pub fn redeem(&self, code: &str, origin: &str, now: Instant) -> Option<String> {
+    pub(crate) fn redeem(&self, code: &str, origin: &str, now: Instant) -> Option<String> {
         let (code, mut entries) = (hash(code), self.0.lock());
         let (entry, token) = (entries.iter_mut().find(|entry| entry.matches(&code, None, now))?, new_secret()?);
         (entry.hash, entry.origin, entry.expires) = (hash(&token), Some(origin.to_owned()), now + TOKEN_LIFETIME);
         Some(token)
     }
 
-    pub fn find(&self, token: &str, origin: &str, now: Instant) -> Option<Arc<Login>> {
+    pub(crate) fn find(&self, token: &str, origin: &str, now: Instant) -> Option<Arc<Login>> {
         let token = hash(token);
         self.0.lock().iter().find(|entry| entry.matches(&token, Some(origin), now)).map(|entry| entry.login.clone())
     }
 
-    pub fn end(&self, login: &Arc<Login>) {
+    pub(crate) fn end(&self, login: &Arc<Login>) {
         self.0.lock().retain(|entry| !Arc::ptr_eq(&entry.login, login));
     }
 }

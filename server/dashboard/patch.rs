@@ -6,10 +6,10 @@ use nexus_kernel::util::text::Printable;
 use super::html::{Tone, line, note};
 
 /// How much of a patch is shown.
-pub const MAX_BYTES: usize = 256 << 10;
+pub(crate) const MAX_BYTES: usize = 256 << 10;
 const MAX_LINES: usize = 5000;
 
-pub fn render(patch: &[u8]) -> Html {
+pub(crate) fn render(patch: &[u8]) -> Html {
     let mut all = patch.get(..MAX_BYTES).unwrap_or(patch).split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     let lines: Vec<_> = all.by_ref().take(MAX_LINES).map(line).collect();
     html! {

@@ -5,10 +5,10 @@ use maud::{Html, html};
 use crate::history::Point;
 
 /// A line's name, and its value in an interval.
-pub type Series = (&'static str, fn(&Point) -> Option<f64>);
+pub(crate) type Series = (&'static str, fn(&Point) -> Option<f64>);
 
 /// The names of a unit's multiples, and the factor between them.
-pub struct Unit(pub &'static [&'static str], pub f64);
+pub(crate) struct Unit(pub &'static [&'static str], pub f64);
 
 impl Unit {
     /// The size and name of the multiple that suits a value.
@@ -32,7 +32,7 @@ impl Unit {
 }
 
 /// Plots the last hour, or less if the daemon is younger.
-pub fn plot(title: &str, points: &[Point], unit: &Unit, series: &[Series]) -> Html {
+pub(crate) fn plot(title: &str, points: &[Point], unit: &Unit, series: &[Series]) -> Html {
     let oldest = points.first().map_or(0.0, |point| point.age_sec.0);
     let minutes = (oldest / 120.0).ceil().clamp(1.0, 30.0) * 2.0;
     let peak = series.iter().flat_map(|(_, value)| points.iter().filter_map(*value)).fold(0.0, f64::max);

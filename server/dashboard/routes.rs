@@ -41,7 +41,7 @@ type Refusal = (StatusCode, String);
 type Render = fn(&Client, &str, &Query) -> CodedResult<Html>;
 
 /// The state of one listener.
-pub struct App {
+pub(crate) struct App {
     pub scheme: &'static str,
     /// The name in its links.
     pub host: String,
@@ -52,7 +52,7 @@ pub struct App {
 }
 
 impl App {
-    pub fn new(scheme: &'static str, host: String, backend: Weak<dyn Backend>, history: Arc<History>) -> App {
+    pub(crate) fn new(scheme: &'static str, host: String, backend: Weak<dyn Backend>, history: Arc<History>) -> App {
         App {
             scheme,
             host,
@@ -96,7 +96,7 @@ impl App {
     }
 }
 
-pub fn routes(app: Arc<App>) -> Router {
+pub(crate) fn routes(app: Arc<App>) -> Router {
     let asset = |kind: &'static str, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
     Router::new()
         .route("/", asset("text/html; charset=utf-8", include_str!("assets/index.html")))

@@ -6,7 +6,7 @@ use std::path::Path;
 use nexus_errors::CodedError;
 
 /// Describes a failed file operation. Agents recognize the common errors by their codes.
-pub fn failure(error: &io::Error, operation: &str, path: &Path) -> CodedError {
+pub(crate) fn failure(error: &io::Error, operation: &str, path: &Path) -> CodedError {
     let cause = match error.kind() {
         ErrorKind::NotFound => "ENOENT: no such file or directory",
         ErrorKind::AlreadyExists => "EEXIST: file already exists",

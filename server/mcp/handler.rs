@@ -52,12 +52,12 @@ pub fn serve_stdio(workspace: Workspace) -> io::Result<()> {
 
 /// A runtime with one thread, on which messages start in the order of their arrival. A call therefore sees every
 /// change of roots that was announced before it.
-pub fn runtime() -> io::Result<Runtime> {
+pub(crate) fn runtime() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
 }
 
 /// A workspace, and the limits on its calls.
-pub struct Shared {
+pub(crate) struct Shared {
     /// `None` only during the drop.
     workspace: Option<Arc<Workspace>>,
     admitted: Semaphore,
@@ -65,13 +65,13 @@ pub struct Shared {
 }
 
 impl Shared {
-    pub fn new(workspace: Workspace) -> Arc<Shared> {
+    pub(crate) fn new(workspace: Workspace) -> Arc<Shared> {
         let (admitted, running) = (Semaphore::new(MAX_CALLS), Arc::new(Semaphore::new(MAX_RUNNING_CALLS)));
         Arc::new(Shared { workspace: Some(Arc::new(workspace)), admitted, running })
     }
 
     /// Fails if the credential of the workspace is no longer valid.
-    pub async fn check(&self) -> Result<(), Refusal> {
+    pub(crate) async fn check(&self) -> Result<(), Refusal> {
         self.run(|workspace| workspace.control.check())
             .await
             .map_err(|error| Refusal::Unavailable(error.to_string()))?
@@ -101,7 +101,7 @@ impl Drop for Shared {
 }
 
 /// The state of one client.
-pub struct Session {
+pub(crate) struct Session {
     /// The allowed directories, once the client's roots have narrowed them. It is dropped before the workspace.
     narrowed: Mutex<Option<Scope>>,
     roots_are_outdated: AtomicBool,
@@ -109,7 +109,7 @@ pub struct Session {
 }
 
 impl Session {
-    pub fn new(shared: Arc<Shared>) -> Session {
+    pub(crate) fn new(shared: Arc<Shared>) -> Session {
         Session { narrowed: Mutex::new(None), roots_are_outdated: AtomicBool::new(true), shared }
     }
 

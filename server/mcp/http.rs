@@ -39,7 +39,7 @@ const MAX_BODY_BYTES: usize = 16 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Opens the workspace of a bearer token. It may block.
-pub type Login = dyn Fn(&str) -> Result<Workspace, Refusal> + Send + Sync;
+pub(crate) type Login = dyn Fn(&str) -> Result<Workspace, Refusal> + Send + Sync;
 
 pub(crate) type Response = http::Response<BoxBody<Bytes, Infallible>>;
 type Rejection = (StatusCode, String);

@@ -18,6 +18,6 @@ mod workspace;
 
 pub use control::{Control, LogEvent, LogPage, Refusal, Skill, SkillFile, Snapshot};
 pub use handler::serve_stdio;
-pub use http::{Login, serve_http};
+pub use http::serve_http;
 pub use scope::Options;
 pub use workspace::Workspace;

@@ -21,7 +21,7 @@ const ESCAPED_IN_URIS: &AsciiSet = &NON_ALPHANUMERIC
 
 /// A view, and its allowed directories.
 #[derive(Clone)]
-pub struct Scope {
+pub(crate) struct Scope {
     pub fs: Fs,
     /// Absolute paths without symbolic links.
     dirs: Vec<PathBuf>,
@@ -29,7 +29,7 @@ pub struct Scope {
 }
 
 impl Scope {
-    pub fn new(fs: Fs, options: &Options) -> CodedResult<Scope> {
+    pub(crate) fn new(fs: Fs, options: &Options) -> CodedResult<Scope> {
         let whole = Scope { fs, dirs: vec!["/".into()], mounts: options.mounts.clone() };
         let find = |dir: &PathBuf| whole.directory(dir).with_context(|| format!("cannot serve {dir:?}"));
         let dirs = options.dirs.iter().map(find).collect::<Result<Vec<_>, _>>()?;
@@ -38,7 +38,7 @@ impl Scope {
 
     /// The part of this scope that is inside the client's roots, which are URIs. Returns `None` if no root is a
     /// directory of the view: such roots are about the client's own machine.
-    pub fn narrowed(&self, roots: &[String]) -> io::Result<Option<Scope>> {
+    pub(crate) fn narrowed(&self, roots: &[String]) -> io::Result<Option<Scope>> {
         let mut found = Vec::new();
         for root in roots.iter().filter_map(|uri| path_of_uri(uri)) {
             match self.directory(&root) {
@@ -57,18 +57,18 @@ impl Scope {
         Ok((!found.is_empty()).then(|| Scope { dirs, ..self.clone() }))
     }
 
-    pub fn dirs(&self) -> &[PathBuf] {
+    pub(crate) fn dirs(&self) -> &[PathBuf] {
         &self.dirs
     }
 
     /// Whether an absolute path without symbolic links is at or below an allowed directory.
-    pub fn contains(&self, path: &Path) -> bool {
+    pub(crate) fn contains(&self, path: &Path) -> bool {
         self.dirs.iter().any(|dir| path.starts_with(dir))
     }
 
     /// The absolute form of a client's path, without following symbolic links. A relative path starts at the first
     /// allowed directory.
-    pub fn absolute(&self, typed: &str) -> CodedResult<PathBuf> {
+    pub(crate) fn absolute(&self, typed: &str) -> CodedResult<PathBuf> {
         if typed.len() > MAX_PATH_BYTES || typed.contains('\0') {
             return Err(error!(InvalidInput, "Invalid path: expected at most {MAX_PATH_BYTES} bytes, and no NUL"));
         }
@@ -80,13 +80,13 @@ impl Scope {
     }
 
     /// The file that a client's path leads to, which need not exist.
-    pub fn resolve(&self, typed: &str) -> CodedResult<PathBuf> {
+    pub(crate) fn resolve(&self, typed: &str) -> CodedResult<PathBuf> {
         self.follow(&self.absolute(typed)?)
     }
 
     /// Follows the symbolic links in an absolute path. A link that leads nowhere is refused, since creating a file
     /// through it would reach a place that has not been checked.
-    pub fn follow(&self, path: &Path) -> CodedResult<PathBuf> {
+    pub(crate) fn follow(&self, path: &Path) -> CodedResult<PathBuf> {
         for (missing, existing) in path.ancestors().enumerate() {
             match self.fs.canonicalize(existing) {
                 Ok(real) => {
@@ -147,14 +147,14 @@ fn normalize(path: &Path) -> PathBuf {
 }
 
 /// The path of a `file:` URI on this host.
-pub fn path_of_uri(uri: &str) -> Option<PathBuf> {
+pub(crate) fn path_of_uri(uri: &str) -> Option<PathBuf> {
     let rest = uri.strip_prefix("file://")?;
     let path = rest.strip_prefix("localhost").unwrap_or(rest);
     path.starts_with('/').then(|| OsString::from_vec(percent_decode_str(path).collect()).into())
 }
 
 /// The `file:` URI of an absolute path.
-pub fn uri_of_path(path: &Path) -> String {
+pub(crate) fn uri_of_path(path: &Path) -> String {
     format!("file://{}", percent_encode(path.as_os_str().as_encoded_bytes(), ESCAPED_IN_URIS))
 }
 

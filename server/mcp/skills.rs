@@ -16,13 +16,13 @@ const PAGE_SKILLS: usize = 20;
 type Result<T> = std::result::Result<T, ErrorData>;
 
 /// `resources/list`: the SKILL.md of each skill, which names its other files.
-pub fn resources(control: &dyn Control) -> Result<Value> {
+pub(crate) fn resources(control: &dyn Control) -> Result<Value> {
     let describe = |(name, description): (String, String)| json!({ "uri": uri(&name, Path::new("SKILL.md")), "name": name, "description": description, "mimeType": "text/markdown" });
     Ok(json!({ "resources": control.skills().map_err(failed)?.into_iter().map(describe).collect::<Vec<_>>() }))
 }
 
 /// `resources/read`.
-pub fn read(control: &dyn Control, uri: &str) -> Result<Value> {
+pub(crate) fn read(control: &dyn Control, uri: &str) -> Result<Value> {
     let missing = || ErrorData::resource_not_found(format!("Resource {uri} not found"), None);
     let (skill, path) = find(control, uri)?.ok_or_else(missing)?;
     let file = skill.files.iter().find(|file| served_path(&skill, file) == path).ok_or_else(missing)?;
@@ -37,7 +37,7 @@ pub fn read(control: &dyn Control, uri: &str) -> Result<Value> {
 }
 
 /// `skills/list`. The cursor is the name of the first skill.
-pub fn list(control: &dyn Control, cursor: Option<String>) -> Result<Value> {
+pub(crate) fn list(control: &dyn Control, cursor: Option<String>) -> Result<Value> {
     let all = control.skills().map_err(failed)?.into_iter().map(|(name, _)| name);
     let mut names = all.filter(|name| cursor.as_ref().is_none_or(|cursor| name >= cursor));
     let page =
@@ -47,7 +47,7 @@ pub fn list(control: &dyn Control, cursor: Option<String>) -> Result<Value> {
 }
 
 /// `skills/get`.
-pub fn get(control: &dyn Control, uri: &str) -> Result<Value> {
+pub(crate) fn get(control: &dyn Control, uri: &str) -> Result<Value> {
     let found = find(control, uri)?.map(|(skill, _)| manifest(&skill)).filter(|it| it.get("uri") == Some(&uri.into()));
     let found = found.ok_or_else(|| ErrorData::invalid_params(format!("Skill {uri} not found"), None))?;
     Ok(json!({ "skill": found }))
@@ -86,6 +86,6 @@ fn uri(name: &str, path: &Path) -> String {
     uri_of_path(&Path::new(name).join(path)).replacen("file://", SCHEME, 1)
 }
 
-pub fn failed(problem: impl ToString) -> ErrorData {
+pub(crate) fn failed(problem: impl ToString) -> ErrorData {
     ErrorData::internal_error(problem.to_string(), None)
 }

@@ -38,17 +38,17 @@ pub(super) struct Origin {
 }
 
 impl Tree {
-    pub fn new(fs: Arc<dyn FileSystem>, root: FileId, origin: Origin) -> Tree {
+    pub(crate) fn new(fs: Arc<dyn FileSystem>, root: FileId, origin: Origin) -> Tree {
         Tree { fs, root, caller: Caller::of_process(), _guard: Box::new(()), origin }
     }
 
     /// Another directory of the same file system, which `guard` keeps valid.
-    pub fn at(&self, root: FileId, guard: impl Send + Sync + 'static) -> Tree {
+    pub(super) fn at(&self, root: FileId, guard: impl Send + Sync + 'static) -> Tree {
         let (fs, caller, origin) = (self.fs.clone(), self.caller.clone(), self.origin.clone());
         Tree { fs, root, caller, _guard: Box::new(guard), origin }
     }
 
-    pub fn ctx(&self) -> RequestContext<'_> {
+    pub(super) fn ctx(&self) -> RequestContext<'_> {
         let Caller { uid, gid, groups, umask, principal } = &self.caller;
         let mut ctx = RequestContext::new(*uid, *gid).with_umask(*umask);
         ctx.groups = Groups::List(groups);
@@ -56,21 +56,21 @@ impl Tree {
         ctx
     }
 
-    pub fn walk(&self, path: &Path, follow: Follow) -> Result<Resolved<'_>> {
+    pub(super) fn walk(&self, path: &Path, follow: Follow) -> Result<Resolved<'_>> {
         walk(&*self.fs, &self.ctx(), self.root, path.as_os_str().as_bytes(), follow)
     }
 
-    pub fn walk_to_parent<'p>(&self, path: &'p Path) -> Result<(Resolved<'_>, &'p [u8])> {
+    pub(super) fn walk_to_parent<'p>(&self, path: &'p Path) -> Result<(Resolved<'_>, &'p [u8])> {
         walk_to_parent(&*self.fs, &self.ctx(), self.root, path.as_os_str().as_bytes())
     }
 
-    pub fn lookup(&self, dir: FileId, name: &[u8]) -> Result<Resolved<'_>> {
+    pub(super) fn lookup(&self, dir: FileId, name: &[u8]) -> Result<Resolved<'_>> {
         Resolved::lookup(&*self.fs, &self.ctx(), dir, name)
     }
 
     /// Runs a call that resolves paths. [`Error::Stale`] means that a path changed before the call took effect, so the
     /// call is repeated, as Linux does.
-    pub fn resolving<T>(&self, call: impl Fn(&dyn FileSystem, &RequestContext) -> Result<T>) -> io::Result<T> {
+    pub(super) fn resolving<T>(&self, call: impl Fn(&dyn FileSystem, &RequestContext) -> Result<T>) -> io::Result<T> {
         let mut attempts = std::iter::repeat_with(|| call(&*self.fs, &self.ctx())).take(ATTEMPTS);
         attempts.find(|result| !matches!(result, Err(Error::Stale))).unwrap_or(Err(Error::Stale)).map_err(io_error)
     }
@@ -83,7 +83,7 @@ pub(super) struct Held {
 }
 
 impl Held {
-    pub fn new(tree: &Arc<Tree>, found: Resolved<'_>) -> Held {
+    pub(crate) fn new(tree: &Arc<Tree>, found: Resolved<'_>) -> Held {
         Held { tree: tree.clone(), id: std::mem::ManuallyDrop::new(found).id() }
     }
 }
@@ -126,11 +126,11 @@ pub(super) struct OpenVolume {
 }
 
 impl OpenVolume {
-    pub fn new(volume: Volume) -> OpenVolume {
+    pub(crate) fn new(volume: Volume) -> OpenVolume {
         OpenVolume { volume, is_closed: false }
     }
 
-    pub fn close(&mut self) -> crate::error::Result<()> {
+    pub(super) fn close(&mut self) -> crate::error::Result<()> {
         if std::mem::replace(&mut self.is_closed, true) { Ok(()) } else { self.volume.close() }
     }
 }

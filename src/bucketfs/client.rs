@@ -15,7 +15,7 @@ use crate::stat_cache::StatCache;
 const FAIL_FAST_PERIOD: Duration = Duration::from_secs(1);
 
 /// A bucket, with its circuit breaker and stat cache.
-pub struct Client {
+pub(crate) struct Client {
     /// The bucket.
     pub bucket: Bucket,
     /// When the last request timed out, if it did.
@@ -25,7 +25,7 @@ pub struct Client {
 }
 
 /// Reads one version of an object.
-pub struct VersionReader {
+pub(crate) struct VersionReader {
     state: Arc<ObjectVersion>,
     read: ObjectReader,
 }
@@ -39,12 +39,12 @@ struct ObjectVersion {
 
 impl Client {
     /// Creates a client with an empty cache.
-    pub fn new(bucket: Bucket) -> Client {
+    pub(crate) fn new(bucket: Bucket) -> Client {
         Client { bucket, failed: Mutex::default(), cache: Mutex::default() }
     }
 
     /// Sends a request, or fails fast if one has just timed out.
-    pub fn request<T>(&self, request: impl FnOnce(&Bucket) -> Result<T>) -> Result<T> {
+    pub(crate) fn request<T>(&self, request: impl FnOnce(&Bucket) -> Result<T>) -> Result<T> {
         if self.failed.lock().is_some_and(|when| when.elapsed() < FAIL_FAST_PERIOD) {
             return Err(Error::Unavailable("a request to the bucket has just timed out".to_owned()));
         }
@@ -57,7 +57,7 @@ impl Client {
     }
 
     /// Fetches and caches one page of the keys that start with `prefix`. `dir` is the directory being listed, if any.
-    pub fn page(&self, dir: &str, prefix: &str, token: Option<String>) -> Result<Page> {
+    pub(crate) fn page(&self, dir: &str, prefix: &str, token: Option<String>) -> Result<Page> {
         let requested = Instant::now();
         let page = self.request(|bucket| bucket.page(prefix, true, token.clone(), PAGE_KEYS))?;
         let mut cache = self.cache.lock();
@@ -71,19 +71,19 @@ impl Client {
 
 impl VersionReader {
     /// Creates a reader for this version of `object`.
-    pub fn new(client: &Arc<Client>, object: &ObjectInfo, prefetcher: &Arc<ObjectPrefetcher>) -> VersionReader {
+    pub(crate) fn new(client: &Arc<Client>, object: &ObjectInfo, prefetcher: &Arc<ObjectPrefetcher>) -> VersionReader {
         let (key, etag) = (Mutex::new(object.key.clone()), object.etag.clone());
         let state = Arc::new(ObjectVersion { client: client.clone(), key, etag });
         VersionReader { read: prefetcher.open(object.size, state.clone()), state }
     }
 
     /// Starts to prefetch the whole object. Returns `false` if there is not enough memory.
-    pub fn prefetch_all(&self) -> bool {
+    pub(crate) fn prefetch_all(&self) -> bool {
         self.read.want()
     }
 
     /// Fills `out` from `offset`. `key` is the object's current key.
-    pub fn read(&self, key: &str, offset: u64, out: &mut [u8]) -> Result<()> {
+    pub(crate) fn read(&self, key: &str, offset: u64, out: &mut [u8]) -> Result<()> {
         {
             let mut current = self.state.key.lock();
             if *current != key {

@@ -12,11 +12,11 @@ use crate::opener::{Opener, has_descriptor};
 use crate::state::{OpenFile, State};
 
 /// The pause between two checks while waiting for uploads.
-pub const POLL: Duration = Duration::from_millis(10);
+pub(crate) const POLL: Duration = Duration::from_millis(10);
 
 /// The state of a handle that is open for writing.
 #[derive(Serialize, Deserialize)]
-pub struct Writer {
+pub(crate) struct Writer {
     opener: Opener,
     is_write_only: bool,
     /// The opener itself has changed the file since the last upload.
@@ -101,7 +101,7 @@ impl State {
 
     /// Closes a handle. close(2) has already succeeded, so the changes are made durable locally before they are
     /// uploaded.
-    pub fn release(&self, id: u64, handle: u64) {
+    pub(crate) fn release(&self, id: u64, handle: u64) {
         self.releasing.fetch_add(1, SeqCst);
         let left = self.close_handle(id, handle, || {
             self.record(id, true)?;

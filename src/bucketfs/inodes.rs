@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 use crate::staging::Staged;
 
 /// The root's inode number.
-pub const ROOT: u64 = 1;
+pub(crate) const ROOT: u64 = 1;
 /// The most inode numbers that are reserved in each of two generations.
 const MAX_RESERVED: usize = 200_000;
 
 /// What a key refers to.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Target {
+pub(crate) enum Target {
     /// A directory: a prefix of other keys.
     Dir,
     /// An object.
@@ -27,7 +27,7 @@ pub enum Target {
 
 /// A file or directory that is referenced, open or waiting for its upload.
 #[derive(Clone)]
-pub struct BucketInode {
+pub(crate) struct BucketInode {
     /// Its key below the attached prefix; empty for the root.
     pub key: String,
     /// What the key referred to when it was last fetched.
@@ -65,7 +65,7 @@ pub struct BucketInode {
 }
 
 /// All inodes in use.
-pub struct InodeTable {
+pub(crate) struct InodeTable {
     by_number: HashMap<u64, BucketInode>,
     by_key: BTreeMap<String, u64>,
     next: u64,
@@ -74,13 +74,13 @@ pub struct InodeTable {
 }
 
 /// Whether `key` is `dir`, or below it.
-pub fn is_within(key: &str, dir: &str) -> bool {
+pub(crate) fn is_within(key: &str, dir: &str) -> bool {
     key.strip_prefix(dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 impl BucketInode {
     /// An inode with one reference.
-    pub fn new(key: &str, found: Target, seen: Option<Instant>) -> BucketInode {
+    pub(crate) fn new(key: &str, found: Target, seen: Option<Instant>) -> BucketInode {
         BucketInode {
             key: key.to_owned(),
             found,
@@ -104,17 +104,17 @@ impl BucketInode {
 
     /// Whether staged content takes precedence over the bucket. That ends once it is uploaded and only readers are
     /// left.
-    pub fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         self.staged.is_some() && (self.writers + self.closing > 0 || self.is_kept)
     }
 
     /// Whether it is a new file that has no object yet.
-    pub fn is_never_uploaded(&self) -> bool {
+    pub(crate) fn is_never_uploaded(&self) -> bool {
         self.is_created && self.stored.is_none() && matches!(&self.found, Target::File(base) if base.etag.is_none())
     }
 
     /// Replaces the object `base` with staged content.
-    pub fn stage(&mut self, base: ObjectInfo, staged: Staged) -> Arc<Mutex<Staged>> {
+    pub(crate) fn stage(&mut self, base: ObjectInfo, staged: Staged) -> Arc<Mutex<Staged>> {
         self.found = Target::File(base);
         self.stagings += 1;
         self.staged.insert(Arc::new(Mutex::new(staged))).clone()
@@ -122,7 +122,7 @@ impl BucketInode {
 
     /// Applies what the bucket reported at the time `seen`. Returns `false` if that needs a new inode: the file type
     /// has changed, or the new version's pages would mix with those of current readers.
-    pub fn update(&mut self, found: &Target, seen: Instant) -> bool {
+    pub(crate) fn update(&mut self, found: &Target, seen: Instant) -> bool {
         if self.is_newer_than(seen) {
             return true;
         }
@@ -141,19 +141,19 @@ impl BucketInode {
     }
 
     /// Whether the local state is newer than what the bucket reported at the time `seen`.
-    pub fn is_newer_than(&self, seen: Instant) -> bool {
+    pub(crate) fn is_newer_than(&self, seen: Instant) -> bool {
         self.is_local() || self.stored.is_some_and(|stored| stored > seen)
     }
 
     /// Whether `object` may be the version that was staged or uploaded here. Ignores the time, which the service
     /// assigns.
-    pub fn may_be_version(&self, object: &ObjectInfo) -> bool {
+    pub(crate) fn may_be_version(&self, object: &ObjectInfo) -> bool {
         let Target::File(known) = &self.found else { return false };
         known.size == object.size && (object.etag.is_none() || known.etag == object.etag)
     }
 
     /// Whether `object` is the same version as this inode's.
-    pub fn is_version(&self, object: &ObjectInfo) -> bool {
+    pub(crate) fn is_version(&self, object: &ObjectInfo) -> bool {
         let Target::File(now) = &self.found else { return false };
         match (&now.etag, &object.etag) {
             (Some(now), Some(then)) => now == then,
@@ -164,12 +164,12 @@ impl BucketInode {
 
 impl InodeTable {
     /// The files that are open for writing, or are being closed.
-    pub fn being_written(&self) -> BTreeSet<u64> {
+    pub(crate) fn being_written(&self) -> BTreeSet<u64> {
         self.by_number.iter().filter(|(_, inode)| inode.writers + inode.closing > 0).map(|(id, _)| *id).collect()
     }
 
     /// Creates a table that holds only the root.
-    pub fn new() -> InodeTable {
+    pub(crate) fn new() -> InodeTable {
         let root = BucketInode::new("", Target::Dir, None);
         InodeTable {
             by_number: HashMap::from([(ROOT, root)]),
@@ -180,17 +180,17 @@ impl InodeTable {
     }
 
     /// Returns all inodes with their numbers.
-    pub fn all(&self) -> Vec<(u64, BucketInode)> {
+    pub(crate) fn all(&self) -> Vec<(u64, BucketInode)> {
         self.by_number.clone().into_iter().collect()
     }
 
     /// The lowest number that has not been given out.
-    pub fn next_number(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         self.next
     }
 
     /// Adds an inode of an earlier process, which has given out the numbers below `next`.
-    pub fn insert(&mut self, id: u64, inode: BucketInode, next: u64) {
+    pub(crate) fn insert(&mut self, id: u64, inode: BucketInode, next: u64) {
         self.next = self.next.max(next);
         if !inode.is_unlinked {
             self.by_key.insert(inode.key.clone(), id);
@@ -199,23 +199,23 @@ impl InodeTable {
     }
 
     /// Returns an inode.
-    pub fn get(&self, id: u64) -> Option<&BucketInode> {
+    pub(crate) fn get(&self, id: u64) -> Option<&BucketInode> {
         self.by_number.get(&id)
     }
 
     /// Returns an inode for modification.
-    pub fn get_mut(&mut self, id: u64) -> Option<&mut BucketInode> {
+    pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut BucketInode> {
         self.by_number.get_mut(&id)
     }
 
     /// Returns the inode number of `key`, if it has an inode.
-    pub fn id_of(&self, key: &str) -> Option<u64> {
+    pub(crate) fn id_of(&self, key: &str) -> Option<u64> {
         self.by_key.get(key).copied()
     }
 
     /// Records what `key` referred to at the time `seen`, and takes a reference to its inode. A file that became a
     /// directory, or the reverse, gets a new inode.
-    pub fn enter(&mut self, key: &str, found: Target, seen: Instant) -> u64 {
+    pub(crate) fn enter(&mut self, key: &str, found: Target, seen: Instant) -> u64 {
         let known = self.by_key.get(key).and_then(|id| Some((*id, self.by_number.get_mut(id)?)));
         if let Some((id, inode)) = known
             && inode.update(&found, seen)
@@ -231,7 +231,7 @@ impl InodeTable {
     }
 
     /// The inode number for a listing to report: the one that `key` has, or gets at its next lookup.
-    pub fn number_of(&mut self, key: &str) -> u64 {
+    pub(crate) fn number_of(&mut self, key: &str) -> u64 {
         self.id_of(key).unwrap_or_else(|| {
             let id = self.take_number(key);
             self.reserve(key.to_owned(), id);
@@ -255,7 +255,7 @@ impl InodeTable {
     }
 
     /// Marks the inode of `key` as unlinked.
-    pub fn unlink_key(&mut self, key: &str) {
+    pub(crate) fn unlink_key(&mut self, key: &str) {
         if let Some(id) = self.by_key.remove(key)
             && let Some(inode) = self.by_number.get_mut(&id)
         {
@@ -264,7 +264,7 @@ impl InodeTable {
     }
 
     /// Moves `from` and everything below it to `to`.
-    pub fn rename(&mut self, from: &str, to: &str) {
+    pub(crate) fn rename(&mut self, from: &str, to: &str) {
         self.unlink_key(to);
         let moved: Vec<String> = self.below(from).map(|(key, _)| key.clone()).chain([from.to_owned()]).collect();
         for old in moved {
@@ -285,19 +285,19 @@ impl InodeTable {
     }
 
     /// Returns the inode of `key` if its staged content takes precedence over the bucket.
-    pub fn local(&self, key: &str) -> Option<&BucketInode> {
+    pub(crate) fn local(&self, key: &str) -> Option<&BucketInode> {
         self.get(self.id_of(key)?).filter(|inode| inode.is_local())
     }
 
     /// Returns the inodes below the directory `key` whose staged content takes precedence over the bucket.
-    pub fn local_below(&self, key: &str) -> Vec<(u64, String)> {
+    pub(crate) fn local_below(&self, key: &str) -> Vec<(u64, String)> {
         let own = self.below(key).filter(|(_, id)| self.get(**id).is_some_and(BucketInode::is_local));
         own.map(|(key, id)| (*id, key.clone())).collect()
     }
 
     /// Returns references. Unless the file is open or kept, drops its staged content, and with the last reference the
     /// inode.
-    pub fn forget(&mut self, id: u64, lookups: u64) {
+    pub(crate) fn forget(&mut self, id: u64, lookups: u64) {
         let Some(inode) = self.by_number.get_mut(&id) else { return };
         inode.lookups = inode.lookups.saturating_sub(lookups);
         if inode.opens > 0 || inode.is_kept {

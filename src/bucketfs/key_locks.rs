@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The purpose of a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     /// Uploading or creating an object.
     Store,
     /// Deleting an object.
@@ -30,17 +30,17 @@ type Queue = BTreeMap<u64, (Purpose, Vec<String>)>;
 
 /// The holders and waiters, in arrival order.
 #[derive(Default)]
-pub struct KeyLocks {
+pub(crate) struct KeyLocks {
     queue: Mutex<Queue>,
     released: Condvar,
 }
 
 /// A place in the queue. Dropping it releases the lock.
-pub struct KeyGuard<'a>(&'a KeyLocks, u64);
+pub(crate) struct KeyGuard<'a>(&'a KeyLocks, u64);
 
 impl KeyLocks {
     /// Locks the keys that `keys` returns. Starts again if a rename has changed them during the wait.
-    pub fn lock<const N: usize>(
+    pub(crate) fn lock<const N: usize>(
         &self,
         work: Purpose,
         keys: impl Fn() -> Result<[String; N]>,
@@ -60,7 +60,7 @@ impl KeyLocks {
     }
 
     /// Waits while a key is being deleted or renamed. Returns whether it had to wait.
-    pub fn wait_for_name(&self, key: &str) -> Result<bool> {
+    pub(crate) fn wait_for_name(&self, key: &str) -> Result<bool> {
         let changes = |(work, keys): &(Purpose, Vec<String>)| {
             *work != Purpose::Store && keys.iter().any(|other| is_within(key, other))
         };
@@ -68,7 +68,7 @@ impl KeyLocks {
     }
 
     /// Whether a deletion of `key` is queued.
-    pub fn is_delete_queued(&self, key: &str) -> bool {
+    pub(crate) fn is_delete_queued(&self, key: &str) -> bool {
         self.queue.lock().values().any(|(work, keys)| *work == Purpose::Delete && *keys == [key])
     }
 

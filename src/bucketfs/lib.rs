@@ -115,7 +115,7 @@ impl BucketFs {
 
     /// Serves `bucket` without a background thread. Files whose upload fails stay in the staging directory for a later
     /// [`BucketFs::start`].
-    pub fn without_retries(bucket: Bucket, config: BucketConfig, prefetcher: Arc<ObjectPrefetcher>) -> BucketFs {
+    fn without_retries(bucket: Bucket, config: BucketConfig, prefetcher: Arc<ObjectPrefetcher>) -> BucketFs {
         BucketFs { state: Arc::new(State::new(bucket, config, prefetcher)), locks: LocalLocks::default() }
     }
 

@@ -20,7 +20,7 @@ use crate::state::{State, join, parent_key};
 
 /// A directory entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ListedEntry {
+pub(crate) struct ListedEntry {
     /// The file name.
     pub name: String,
     /// What the name refers to.
@@ -29,7 +29,7 @@ pub struct ListedEntry {
 
 /// A directory that is being listed.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Listing {
+pub(crate) struct Listing {
     /// The directory's key.
     pub key: String,
     /// Entries that exist only on this node.
@@ -44,12 +44,12 @@ const FIRST: u64 = 16;
 
 impl Listing {
     /// Starts a listing of the directory `key`, which also has the entries `local`.
-    pub fn new(key: String, local: Vec<ListedEntry>) -> Listing {
+    pub(crate) fn new(key: String, local: Vec<ListedEntry>) -> Listing {
         Listing { key, local, tokens: vec![None], current: None }
     }
 
     /// Returns the first entry at or after a cookie, and the cookie that follows it. `fetch` requests a page.
-    pub fn at(
+    pub(crate) fn at(
         &mut self,
         position: u64,
         mut fetch: impl FnMut(Option<String>) -> Result<Page>,
@@ -103,7 +103,7 @@ impl Listing {
 
 impl State {
     /// Opens a directory for listing. Returns the handle.
-    pub fn opendir(&self, id: u64) -> Result<u64> {
+    pub(crate) fn opendir(&self, id: u64) -> Result<u64> {
         let key = self.dir_key(id)?;
         let below = |other: &str| {
             let name = if key.is_empty() { other } else { other.strip_prefix(&key)?.strip_prefix('/')? };
@@ -126,7 +126,14 @@ impl State {
     }
 
     /// Passes the entries after `cookie` to `sink`.
-    pub fn readdir(&self, dir: u64, handle: u64, cookie: u64, with_attr: bool, sink: &mut DirSink<'_>) -> Result<()> {
+    pub(crate) fn readdir(
+        &self,
+        dir: u64,
+        handle: u64,
+        cookie: u64,
+        with_attr: bool,
+        sink: &mut DirSink<'_>,
+    ) -> Result<()> {
         let listing = self.listings.lock().get(&handle).cloned().ok_or(Error::Stale)?;
         let mut listing = listing.lock();
         let key = listing.key.clone();

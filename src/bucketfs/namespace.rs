@@ -37,7 +37,7 @@ impl State {
 
     /// Creates a file as an empty object, with a conditional PUT that only one client can win. Does not check for a
     /// directory of that name. Returns the inode, with one reference.
-    pub fn create_new(&self, parent: u64, name: &[u8]) -> Result<u64> {
+    pub(crate) fn create_new(&self, parent: u64, name: &[u8]) -> Result<u64> {
         self.writable()?;
         let (_guard, [key]) = self.key_locks.lock(Purpose::Store, || Ok([self.child(parent, name)?]))?;
         if self.inodes.lock().local(&key).is_some() {
@@ -54,7 +54,7 @@ impl State {
 
     /// Creates a file that exists only on this node until its first upload, and opens it for writing. Returns the
     /// inode, with one reference, and the handle.
-    pub fn create(&self, parent: u64, name: &[u8]) -> Result<(u64, u64)> {
+    pub(crate) fn create(&self, parent: u64, name: &[u8]) -> Result<(u64, u64)> {
         self.writable()?;
         self.key_locks.wait_for_name(&self.child(parent, name)?)?;
         let (key, requested) = (self.child(parent, name)?, Instant::now());
@@ -83,7 +83,7 @@ impl State {
     }
 
     /// Creates a directory. Returns the inode, with one reference.
-    pub fn mkdir(&self, parent: u64, name: &[u8]) -> Result<u64> {
+    pub(crate) fn mkdir(&self, parent: u64, name: &[u8]) -> Result<u64> {
         self.writable()?;
         let (_guard, [key]) = self.key_locks.lock(Purpose::Store, || Ok([self.child(parent, name)?]))?;
         if self.resolve(&key)?.is_some() {
@@ -99,7 +99,7 @@ impl State {
     }
 
     /// Deletes a file.
-    pub fn unlink(&self, parent: u64, name: &[u8]) -> Result<()> {
+    pub(crate) fn unlink(&self, parent: u64, name: &[u8]) -> Result<()> {
         self.writable()?;
         let (_guard, [key]) = self.key_locks.lock(Purpose::Delete, || Ok([self.child(parent, name)?]))?;
         if self.resolve_cached(&key)?.ok_or(Error::NotFound)?.0 == Target::Dir {
@@ -114,7 +114,7 @@ impl State {
     }
 
     /// Deletes an empty directory.
-    pub fn rmdir(&self, parent: u64, name: &[u8]) -> Result<()> {
+    pub(crate) fn rmdir(&self, parent: u64, name: &[u8]) -> Result<()> {
         self.writable()?;
         let key = self.child(parent, name)?;
         self.check_no_local_entries(&key)?;
@@ -145,7 +145,14 @@ impl State {
     }
 
     /// Renames a file or directory by copying and deleting its objects.
-    pub fn rename(&self, parent: u64, name: &[u8], new_parent: u64, new_name: &[u8], mode: RenameMode) -> Result<()> {
+    pub(crate) fn rename(
+        &self,
+        parent: u64,
+        name: &[u8],
+        new_parent: u64,
+        new_name: &[u8],
+        mode: RenameMode,
+    ) -> Result<()> {
         self.writable()?;
         if mode == RenameMode::Exchange {
             return Err(Error::Invalid);

@@ -19,7 +19,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A process.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Opener {
+pub(crate) struct Opener {
     /// 0 if it is outside the daemon's pid namespace.
     pid: u32,
     /// Whether it is one of the usual tools that copy files.
@@ -28,14 +28,14 @@ pub struct Opener {
 
 impl Opener {
     /// The process that `thread` belongs to.
-    pub fn of(thread: u32) -> Opener {
+    pub(crate) fn of(thread: u32) -> Opener {
         let status = fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();
         let pid = field(&status, "Tgid:").and_then(|pid| pid.parse().ok()).unwrap_or(thread);
         Opener { pid, is_copy_tool: field(&status, "Name:").is_some_and(|name| COPY_TOOLS.contains(&name)) }
     }
 
     /// Whether `thread` is one of its threads.
-    pub fn has_thread(&self, thread: u32) -> bool {
+    pub(crate) fn has_thread(&self, thread: u32) -> bool {
         thread != 0 && (thread == self.pid || Path::new(&format!("/proc/{}/task/{thread}", self.pid)).exists())
     }
 }
@@ -43,7 +43,7 @@ impl Opener {
 /// Whether `thread` still has a writable descriptor for the file with this name and inode number. Ignores the high 16
 /// bits of `st_ino`, which the mount table sets. If its descriptors cannot be seen, as without
 /// `CAP_SYS_PTRACE`, it may have one, so the upload waits for the release.
-pub fn has_descriptor(thread: u32, name: String, ino: u64) -> bool {
+pub(crate) fn has_descriptor(thread: u32, name: String, ino: u64) -> bool {
     let is_match = move |entry: fs::DirEntry| {
         match fs::read_link(entry.path()) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return Some(true),

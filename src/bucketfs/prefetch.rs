@@ -21,7 +21,7 @@ const MIN_SEQUENTIAL_READS: usize = 2;
 
 /// Detects that the files of a directory are read in order, and holds what is prefetched for the next ones.
 #[derive(Default)]
-pub struct SequentialReads {
+pub(crate) struct SequentialReads {
     last: String,
     /// The number of files read in order so far.
     count: usize,
@@ -31,7 +31,7 @@ pub struct SequentialReads {
 
 impl SequentialReads {
     /// Records a read of `object`. Returns the objects to prefetch, and this one's reader if it was prefetched.
-    pub fn read(&mut self, object: &ObjectInfo, cache: &StatCache) -> (Vec<ObjectInfo>, Option<VersionReader>) {
+    pub(crate) fn read(&mut self, object: &ObjectInfo, cache: &StatCache) -> (Vec<ObjectInfo>, Option<VersionReader>) {
         let is_sequential = cache.after(&self.last).take(MAX_SKIP).any(|next| next.key == object.key);
         self.count = if is_sequential { self.count + 1 } else { 0 };
         self.last.clone_from(&object.key);
@@ -49,7 +49,7 @@ impl SequentialReads {
     }
 
     /// Holds a prefetched object until it is opened. Returns the readers that have expired.
-    pub fn keep(&mut self, object: ObjectInfo, content: VersionReader) -> Vec<VersionReader> {
+    pub(crate) fn keep(&mut self, object: ObjectInfo, content: VersionReader) -> Vec<VersionReader> {
         self.ready.push_back((object, content, Instant::now()));
         let is_old = |(.., since): &(ObjectInfo, VersionReader, Instant)| since.elapsed() > PREFETCH_TTL;
         let mut old = Vec::new();

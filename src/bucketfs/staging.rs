@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 const KEPT: &str = "kept";
 
 /// Content that is being changed or is not uploaded yet. Dropping it deletes the local file, unless it is kept.
-pub struct Staged {
+pub(crate) struct Staged {
     /// The local file.
     pub file: Arc<File>,
     /// The length in bytes.
@@ -44,7 +44,7 @@ struct Record {
 
 /// Staged content that another process goes on with.
 #[derive(Serialize, Deserialize)]
-pub struct SavedContent {
+pub(crate) struct SavedContent {
     /// The name of its file.
     name: String,
     len: u64,
@@ -54,13 +54,13 @@ pub struct SavedContent {
 
 impl Staged {
     /// Describes it for [`Staged::restore`].
-    pub fn save(&self) -> SavedContent {
+    pub(crate) fn save(&self) -> SavedContent {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         SavedContent { name, len: self.len, dirty: self.dirty, modified: self.modified }
     }
 
     /// Opens the content that another process has staged in `dir`, if it is still there.
-    pub fn restore(dir: &Path, saved: &SavedContent) -> io::Result<Option<Staged>> {
+    pub(crate) fn restore(dir: &Path, saved: &SavedContent) -> io::Result<Option<Staged>> {
         let SavedContent { len, dirty, modified, .. } = *saved;
         let path = dir.join(&saved.name);
         match File::options().read(true).write(true).open(&path) {
@@ -70,7 +70,7 @@ impl Staged {
     }
 
     /// Creates an empty staging file in `dir`.
-    pub fn new(dir: &Path) -> Result<Staged> {
+    pub(crate) fn new(dir: &Path) -> Result<Staged> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         loop {
             let path = dir.join(NEXT.fetch_add(1, Ordering::Relaxed).to_string());
@@ -85,13 +85,13 @@ impl Staged {
     }
 
     /// Records a change and the resulting length.
-    pub fn changed(&mut self, len: u64) {
+    pub(crate) fn changed(&mut self, len: u64) {
         (self.len, self.dirty, self.modified) = (len, true, SystemTime::now());
         self.version += 1;
     }
 
     /// Makes the content durable on this disk, as the replacement for `base`, whose key is now `key`.
-    pub fn keep(&self, key: &str, base: &ObjectInfo) -> io::Result<()> {
+    pub(crate) fn keep(&self, key: &str, base: &ObjectInfo) -> io::Result<()> {
         self.file.set_modified(self.modified)?;
         self.file.sync_all()?;
         let record = serde_json::to_vec(&Record { key: key.to_owned(), size: base.size, etag: base.etag.clone() })?;
@@ -100,7 +100,7 @@ impl Staged {
     }
 
     /// Removes the `.kept` record, if there is one.
-    pub fn remove_record(&self) -> io::Result<()> {
+    pub(crate) fn remove_record(&self) -> io::Result<()> {
         match fs::remove_file(self.path.with_extension(KEPT)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.and_then(|()| self.sync_dirs()),
@@ -114,7 +114,7 @@ impl Staged {
 
     /// Loads the content that an earlier daemon kept in `dir`, with the objects that it replaces. Deletes all other
     /// files there.
-    pub fn load_kept(dir: &Path) -> io::Result<Vec<(ObjectInfo, Staged)>> {
+    pub(crate) fn load_kept(dir: &Path) -> io::Result<Vec<(ObjectInfo, Staged)>> {
         let mut kept = Vec::new();
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
@@ -136,7 +136,7 @@ impl Staged {
     }
 
     /// Counts the kept files in `dir`. If it cannot be listed, that counts as one, so that it is not deleted.
-    pub fn count_kept(dir: &Path) -> usize {
+    pub(crate) fn count_kept(dir: &Path) -> usize {
         let Ok(names) = state_file::list(dir) else { return 1 };
         names.iter().filter(|name| Path::new(name).extension().is_some_and(|kind| kind == KEPT)).count()
     }
@@ -152,6 +152,6 @@ impl Drop for Staged {
 }
 
 /// Converts an I/O error of the staging directory.
-pub fn staging_error(error: io::Error) -> Error {
+pub(crate) fn staging_error(error: io::Error) -> Error {
     Error::from_io("cannot stage content in the data directory", &error)
 }

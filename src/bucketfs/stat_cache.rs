@@ -18,7 +18,7 @@ const MAX_SCANNED_KEYS: usize = 1000;
 
 /// What each key refers to, and when that was fetched.
 #[derive(Default)]
-pub struct StatCache {
+pub(crate) struct StatCache {
     seen: BTreeMap<String, (Target, Instant)>,
     /// The keys that were changed here last, and when. A page that was requested earlier may be outdated for them.
     changes: VecDeque<(String, Instant)>,
@@ -39,7 +39,7 @@ struct PageToken {
 
 impl StatCache {
     /// Caches a page of the directory `dir`, or of a search by prefix, given the time at which it was requested.
-    pub fn note(&mut self, dir: &str, page: &Page, requested: Instant) {
+    pub(crate) fn note(&mut self, dir: &str, page: &Page, requested: Instant) {
         if self.changed.is_some_and(|changed| changed >= requested) {
             return;
         }
@@ -65,7 +65,7 @@ impl StatCache {
     }
 
     /// Remembers the `token` that fetches a page of the directory with this `prefix`.
-    pub fn note_page(&mut self, prefix: &str, token: Option<String>, page: &Page, requested: Instant) {
+    pub(crate) fn note_page(&mut self, prefix: &str, token: Option<String>, page: &Page, requested: Instant) {
         let firsts = [page.objects.first().map(|object| &object.key), page.prefixes.first()];
         let Some(first) = firsts.into_iter().flatten().min() else { return };
         if self.pages.len() >= MAX_PAGES {
@@ -77,7 +77,7 @@ impl StatCache {
 
     /// Records a cache miss for `key`. At the second miss on a page `within` that time, somebody is going through the
     /// directory: returns the prefix and token with which to fetch the whole page again.
-    pub fn page_to_refetch(&mut self, key: &str, within: Duration) -> Option<(String, Option<String>)> {
+    pub(crate) fn page_to_refetch(&mut self, key: &str, within: Duration) -> Option<(String, Option<String>)> {
         let prefix = key.rsplit_once('/').map_or(String::new(), |(dir, _)| format!("{dir}/"));
         let (_, mark) =
             self.pages.range_mut((prefix.clone(), String::new())..=(prefix.clone(), key.into())).next_back()?;
@@ -90,12 +90,12 @@ impl StatCache {
     }
 
     /// Returns what a key refers to and when that was fetched, unless the entry is older than `within`.
-    pub fn get(&self, key: &str, within: Duration) -> Option<(Target, Instant)> {
+    pub(crate) fn get(&self, key: &str, within: Duration) -> Option<(Target, Instant)> {
         self.seen.get(key).filter(|(_, requested)| requested.elapsed() < within).cloned()
     }
 
     /// Renews an entry, because a request that started at the given time found the same ETag.
-    pub fn confirm(&mut self, key: &str, etag: &Option<String>, requested: Instant) {
+    pub(crate) fn confirm(&mut self, key: &str, etag: &Option<String>, requested: Instant) {
         if let Some((Target::File(info), seen)) = self.seen.get_mut(key)
             && etag.is_some()
             && info.etag == *etag
@@ -105,7 +105,7 @@ impl StatCache {
     }
 
     /// Invalidates a key that was changed here or found to be outdated.
-    pub fn changed(&mut self, key: &str) {
+    pub(crate) fn changed(&mut self, key: &str) {
         self.seen.remove(key);
         self.changes.push_back((key.to_owned(), Instant::now()));
         if self.changes.len() > MAX_CHANGES {
@@ -114,13 +114,13 @@ impl StatCache {
     }
 
     /// Invalidates all keys, after a rename.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.seen.clear();
         self.changed = Some(Instant::now());
     }
 
     /// The objects that follow a key in its directory.
-    pub fn after<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a ObjectInfo> {
+    pub(crate) fn after<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a ObjectInfo> {
         let dir = key.rsplit_once('/').map_or("", |(dir, _)| dir);
         let below = move |other: &'a str| match dir {
             "" => Some(other),

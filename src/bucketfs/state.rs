@@ -74,7 +74,7 @@ impl OpenFile {
 
 /// Everything that a [`BucketFs`](crate::BucketFs) shares with its background threads. Inodes and handles are plain
 /// numbers here.
-pub struct State {
+pub(crate) struct State {
     pub(crate) client: Arc<Client>,
     prefetcher: Arc<ObjectPrefetcher>,
     sequential: Mutex<SequentialReads>,
@@ -103,7 +103,7 @@ type Hook = Box<dyn FnOnce(&Bucket) + Send>;
 
 impl State {
     /// Creates the state of `bucket`. The prefetcher may be shared with other buckets.
-    pub fn new(bucket: Bucket, config: BucketConfig, prefetcher: Arc<ObjectPrefetcher>) -> State {
+    pub(crate) fn new(bucket: Bucket, config: BucketConfig, prefetcher: Arc<ObjectPrefetcher>) -> State {
         State {
             client: Arc::new(Client::new(bucket)),
             prefetcher,
@@ -261,7 +261,7 @@ impl State {
     }
 
     /// Resolves a name and takes a reference to its inode.
-    pub fn lookup(&self, parent: u64, name: &[u8]) -> Result<Option<(u64, Attr)>> {
+    pub(crate) fn lookup(&self, parent: u64, name: &[u8]) -> Result<Option<(u64, Attr)>> {
         let key = match self.child(parent, name) {
             Err(Error::Invalid) => return Ok(None),
             key => key?,
@@ -284,7 +284,7 @@ impl State {
     }
 
     /// Returns an inode's attributes, revalidating them if they have expired.
-    pub fn getattr(&self, id: u64) -> Result<Attr> {
+    pub(crate) fn getattr(&self, id: u64) -> Result<Attr> {
         self.refresh(id)?;
         self.load_mtime(id)?;
         self.attr(id)
@@ -341,7 +341,7 @@ impl State {
     }
 
     /// Revalidates a file and opens it. Returns the handle.
-    pub fn open(&self, id: u64, writes: bool) -> Result<u64> {
+    pub(crate) fn open(&self, id: u64, writes: bool) -> Result<u64> {
         if writes {
             self.writable()?;
             // A rename or unlink continues after its caller was killed. `Stale` then makes Linux resolve the path
@@ -372,14 +372,14 @@ impl State {
     }
 
     /// Identifies the content that a handle reads. `None` while content is staged, or if the object has no ETag.
-    pub fn version(&self, id: u64, handle: u64) -> Option<u64> {
+    pub(crate) fn version(&self, id: u64, handle: u64) -> Option<u64> {
         let open = self.handle(handle)?;
         let stagings = self.inodes.lock().get(id).filter(|inode| inode.staged.is_none())?.stagings;
         Some(BuildHasherDefault::<DefaultHasher>::default().hash_one((open.object.etag.as_ref()?, stagings)))
     }
 
     /// Reads from the staged content if there is any, and otherwise from the version that was opened.
-    pub fn read(&self, id: u64, handle: u64, offset: u64, out: &mut [u8]) -> Result<usize> {
+    pub(crate) fn read(&self, id: u64, handle: u64, offset: u64, out: &mut [u8]) -> Result<usize> {
         let (key, staged) = {
             let inodes = self.inodes.lock();
             let inode = inodes.get(id).ok_or(Error::Stale)?;

@@ -69,7 +69,7 @@ impl State {
     }
 
     /// Writes to a file's staged content.
-    pub fn write(&self, id: u64, at: Position, data: &[u8]) -> Result<usize> {
+    pub(crate) fn write(&self, id: u64, at: Position, data: &[u8]) -> Result<usize> {
         if data.is_empty() {
             return Ok(0);
         }
@@ -99,7 +99,7 @@ impl State {
 
     /// Sets the size, and the modification time if those are kept. Ignores modes and other times, and rejects a change
     /// of owner.
-    pub fn setattr(&self, id: u64, set: &SetAttr) -> Result<Attr> {
+    pub(crate) fn setattr(&self, id: u64, set: &SetAttr) -> Result<Attr> {
         self.writable()?;
         let differs = |new: Option<u32>, current| new.is_some_and(|new| new != current && new != u32::MAX);
         if differs(set.uid, self.config.uid) || differs(set.gid, self.config.gid) {
@@ -122,7 +122,7 @@ impl State {
     }
 
     /// Uploads a file's changes, if it has any.
-    pub fn commit(&self, id: u64) -> Result<()> {
+    pub(crate) fn commit(&self, id: u64) -> Result<()> {
         self.commit_if(id, &|| true)
     }
 

@@ -127,7 +127,7 @@ impl KeySource {
     }
 
     /// Loads the keys.
-    pub fn load(&self) -> Result<KeyRing, String> {
+    fn load(&self) -> Result<KeyRing, String> {
         let text = match self {
             KeySource::File(path) => read_bounded(path).map_err(|error| error.to_string()),
             KeySource::Environment(name) => std::env::var_os(name)
@@ -164,12 +164,12 @@ fn run(command: &KeyCommand) -> Result<Vec<u8>, String> {
 
 impl Codec {
     /// Whether content is neither compressed nor encrypted.
-    pub fn is_plain(&self) -> bool {
+    pub(crate) fn is_plain(&self) -> bool {
         *self == Codec::default()
     }
 
     /// Loads the keys and records their fingerprint. Called when a store is first used.
-    pub fn with_key_fingerprint(mut self) -> Result<Codec, String> {
+    pub(super) fn with_key_fingerprint(mut self) -> Result<Codec, String> {
         if let Some(key) = &mut self.key {
             key.mark = fingerprint(&key.source.load()?);
         }
@@ -191,7 +191,7 @@ impl Codec {
 
     /// Wraps `store` in a layer that compresses content and encrypts it with `keys`. `scratch` is a directory for
     /// temporary files.
-    pub fn wrap(
+    pub(crate) fn wrap(
         &self,
         store: Arc<dyn ObjectStore>,
         keys: Option<KeyRing>,

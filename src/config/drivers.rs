@@ -16,7 +16,7 @@ pub struct Drivers {
 
 impl Drivers {
     /// Whether the volume is lost when its process exits.
-    pub fn are_ephemeral(self) -> bool {
+    pub(crate) fn are_ephemeral(self) -> bool {
         self.metastore == MetastoreKind::Memory || self.object_store == ObjectStoreKind::Memory
     }
 }

@@ -29,7 +29,7 @@ pub(crate) struct LastMount {
 }
 
 impl StoreFlag {
-    pub fn backup(times: BackupTimes) -> StoreFlag {
+    pub(crate) fn backup(times: BackupTimes) -> StoreFlag {
         let default = BackupTimes::default();
         // The library takes intervals that the flag does not, and the file must stay readable.
         let times = times.to_string().parse().unwrap_or(default);
@@ -39,7 +39,7 @@ impl StoreFlag {
 
 impl LastMount {
     /// Reads the settings of the volume in `data`. Without a file, they are the defaults.
-    pub fn read(data: &Path) -> io::Result<LastMount> {
+    pub(crate) fn read(data: &Path) -> io::Result<LastMount> {
         let parse = |bytes: &[u8]| {
             let text = String::from_utf8_lossy(bytes).into_owned();
             match value_of(&text, BACKUP_FLAG).and_then(|value| value.parse().ok()) {
@@ -51,7 +51,7 @@ impl LastMount {
     }
 
     /// When to make backups if no setting says so.
-    pub fn inherited_backup(&self) -> BackupTimes {
+    pub(crate) fn inherited_backup(&self) -> BackupTimes {
         let default = BackupTimes::default();
         match self.backup {
             BackupTimes::Fsync => self.backup,
@@ -61,7 +61,7 @@ impl LastMount {
     }
 
     /// Records the flags of this mount. Returns a warning for each that is back at its default.
-    pub fn replace(self, data: &Path, flags: &[StoreFlag]) -> io::Result<Vec<String>> {
+    pub(crate) fn replace(self, data: &Path, flags: &[StoreFlag]) -> io::Result<Vec<String>> {
         let mut warnings = Vec::new();
         let mut text = String::new();
         for StoreFlag { name, value, default } in flags {

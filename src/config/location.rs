@@ -7,9 +7,9 @@ use super::codec::Codec;
 use crate::error::{Error, Result};
 
 /// The mount option that turns fencing off for the default store.
-pub const NO_FENCING: &str = "x-nexus.no-fencing";
+pub(crate) const NO_FENCING: &str = "x-nexus.no-fencing";
 /// The mount option that turns fencing on for the default store.
-pub const FENCING: &str = "x-nexus.fencing";
+pub(crate) const FENCING: &str = "x-nexus.fencing";
 
 /// The start of the mount option that sets for how many seconds earlier backups are kept.
 pub const KEEP_BACKUPS: &str = "x-nexus.keep-backups=";
@@ -31,7 +31,7 @@ pub struct StoreLocation {
 
 impl StoreLocation {
     /// Loads the store's key, if it has one, and records the key's fingerprint. Called when a store is first used.
-    pub fn with_key_fingerprint(mut self) -> Result<StoreLocation> {
+    pub(crate) fn with_key_fingerprint(mut self) -> Result<StoreLocation> {
         let codec = self.coding.with_key_fingerprint();
         self.coding = codec.map_err(|problem| Error::setting(format!("store {}", self.url), problem))?;
         Ok(self)

@@ -1,9 +1,9 @@
 //! [`MemoryPlan`]: how a volume's memory limit is divided among its components.
 
 /// The smallest memory limit that a volume accepts.
-pub const MIN_BYTES: u64 = 32 << 20;
+pub(crate) const MIN_BYTES: u64 = 32 << 20;
 /// The smallest memory limit of a volume that is opened as a library, which needs no buffers for FUSE.
-pub const MIN_EMBEDDED_BYTES: u64 = 16 << 20;
+pub(crate) const MIN_EMBEDDED_BYTES: u64 = 16 << 20;
 /// The default memory limit.
 pub const DEFAULT_BYTES: u64 = 256 << 20;
 
@@ -46,7 +46,7 @@ impl MemoryPlan {
     }
 
     /// The most that the caches may use of `limit`.
-    pub fn most_cache(limit: u64) -> u64 {
+    pub(super) fn most_cache(limit: u64) -> u64 {
         limit / MAX_CACHE_DIVISOR
     }
 }

@@ -55,14 +55,14 @@ pub use distro::{Distro, ServiceList};
 pub use drivers::{Drivers, MetastoreKind, ObjectStoreKind};
 pub use environment::Environment;
 pub use limits::{Count, LimitsChange, Rate};
-pub use location::KEEP_BACKUPS;
-pub(crate) use location::check_endpoint;
-pub use location::{FENCING, NO_FENCING, StoreLocation};
+pub(crate) use location::{FENCING, NO_FENCING, check_endpoint};
+pub use location::{KEEP_BACKUPS, StoreLocation};
 pub use nexus_drivers::object_store::{Compression, CredentialsFile, StoreLimits, StoreUrl};
 pub use nexus_drivers::server::ServerUrl;
 pub use service_stores::{CacheStoreLocation, RecordStoreLocation, ServiceStoreConfig};
-pub use settings::{Config, DEFAULT_STORE_CACHE, DEFAULT_VOLUME, Settings};
-pub use units::{BackupTimes, ByteSize, DEFAULT_BACKUP_INTERVAL};
+pub(crate) use settings::DEFAULT_STORE_CACHE;
+pub use settings::{Config, DEFAULT_VOLUME, Settings};
+pub use units::{BackupTimes, ByteSize};
 pub use values::{fsync_name, parse_fsync, parse_level};
 
 #[cfg(test)]

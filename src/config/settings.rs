@@ -31,7 +31,7 @@ pub(super) const MAX_FILE_BYTES: u64 = 1 << 20;
 pub const DEFAULT_VOLUME: &str = "default";
 
 /// The default size of a store's cache on the local disk, in bytes.
-pub const DEFAULT_STORE_CACHE: u64 = 10 << 30;
+pub(crate) const DEFAULT_STORE_CACHE: u64 = 10 << 30;
 
 /// The complete configuration of a volume, with defaults filled in.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::input;
 
 /// The default interval between metadata backups.
-pub const DEFAULT_BACKUP_INTERVAL: Duration = Duration::from_secs(60);
+const DEFAULT_BACKUP_INTERVAL: Duration = Duration::from_secs(60);
 /// The longest accepted backup interval.
 const MAX_BACKUP_SECONDS: u64 = 30 * 24 * 3600;
 
@@ -28,7 +28,7 @@ pub struct ByteSize(pub u64);
 
 impl BackupTimes {
     /// The interval of periodic backups; `None` if there are none.
-    pub fn every(self) -> Option<Duration> {
+    pub(crate) fn every(self) -> Option<Duration> {
         match self {
             BackupTimes::Never => None,
             BackupTimes::Every(time) => Some(time),

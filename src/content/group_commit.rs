@@ -5,7 +5,7 @@ use parking_lot::{Condvar, Mutex};
 
 /// Runs work in rounds, one at a time. A caller is served by the next round that starts, which takes all items queued
 /// until then.
-pub struct GroupCommit<T = ()> {
+pub(crate) struct GroupCommit<T = ()> {
     rounds: Mutex<Rounds<T>>,
     ended: Condvar,
 }
@@ -29,7 +29,7 @@ impl<T> Default for GroupCommit<T> {
 
 impl<T> GroupCommit<T> {
     /// Queues `items` and waits for the round that takes them. Fails if that round or a later one failed.
-    pub fn run(&self, items: impl IntoIterator<Item = T>, work: impl Fn(Vec<T>) -> Result<()>) -> Result<()> {
+    pub(crate) fn run(&self, items: impl IntoIterator<Item = T>, work: impl Fn(Vec<T>) -> Result<()>) -> Result<()> {
         let mut rounds = self.rounds.lock();
         // Queue the items and choose the round under one lock, so that no other round can take them.
         rounds.queued.extend(items);

@@ -7,7 +7,7 @@ use nexus_kernel::{BlobId, Result};
 
 /// The directories of a content store.
 #[derive(Clone, Debug)]
-pub struct Layout {
+pub(crate) struct Layout {
     /// Unsealed segments, the blob id counter and the list of damaged ranges.
     pub segments: PathBuf,
     /// Checksums of segments and sealed blobs, and the list of defects.
@@ -20,7 +20,7 @@ pub struct Layout {
 
 impl Layout {
     /// The layout of the content store in `dir`.
-    pub fn new(dir: &Path) -> Layout {
+    pub(crate) fn new(dir: &Path) -> Layout {
         Layout {
             segments: dir.join("segments"),
             sums: dir.join("sums"),
@@ -30,58 +30,58 @@ impl Layout {
     }
 
     /// A segment's file.
-    pub fn segment(&self, id: BlobId) -> PathBuf {
+    pub(crate) fn segment(&self, id: BlobId) -> PathBuf {
         self.segments.join(format!("{:016x}.seg", id.0))
     }
 
     /// The directory above the nested checksum files.
-    pub fn nested_sums(&self) -> PathBuf {
+    pub(crate) fn nested_sums(&self) -> PathBuf {
         self.sums.join("sealed")
     }
 
     /// The directory for a blob's nested checksum file.
-    pub fn nested_sums_of(&self, id: BlobId) -> PathBuf {
+    pub(crate) fn nested_sums_of(&self, id: BlobId) -> PathBuf {
         self.nested_sums().join(format!("{:02x}", id.0 as u8))
     }
 
     /// The checksum file of a sealed blob, if it is nested.
-    pub fn nested_sum(&self, id: BlobId) -> PathBuf {
+    pub(crate) fn nested_sum(&self, id: BlobId) -> PathBuf {
         self.nested_sums_of(id).join(format!("{:016x}.sum", id.0))
     }
 
     /// The checksum file of a sealed blob, unless it is nested.
-    pub fn sum(&self, id: BlobId) -> PathBuf {
+    pub(crate) fn sum(&self, id: BlobId) -> PathBuf {
         self.sums.join(format!("{:016x}.sum", id.0))
     }
 
     /// The temporary file used to replace a blob's checksum file.
-    pub fn sum_new(&self, id: BlobId) -> PathBuf {
+    pub(crate) fn sum_new(&self, id: BlobId) -> PathBuf {
         self.sums.join(format!("{:016x}.new", id.0))
     }
 
     /// The checksum log of a segment.
-    pub fn sum_log(&self, id: BlobId) -> PathBuf {
+    pub(crate) fn sum_log(&self, id: BlobId) -> PathBuf {
         self.sums.join(format!("{:016x}.log", id.0))
     }
 
     /// The list of defects.
-    pub fn defects(&self) -> PathBuf {
+    pub(crate) fn defects(&self) -> PathBuf {
         self.sums.join("defects")
     }
 
     /// The blob id counter's file.
-    pub fn counter(&self) -> PathBuf {
+    pub(crate) fn counter(&self) -> PathBuf {
         self.segments.join("counter")
     }
 
     /// The list of damaged ranges.
-    pub fn damaged(&self) -> PathBuf {
+    pub(crate) fn damaged(&self) -> PathBuf {
         self.segments.join("damaged")
     }
 }
 
 /// Atomically and durably replaces the contents of `path`, using `<path>.new` as a temporary file.
-pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
+pub(crate) fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
     let new = path.with_extension("new");
     replace_on_disk(disk, path, &new, || {
         let file = disk.create(&new)?;
@@ -92,7 +92,7 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
 }
 
 /// Parses a file name of the form `<16 hex digits><suffix>`. Returns `None` for any other name.
-pub fn parse_name(name: &str, suffix: &str) -> Option<BlobId> {
+pub(crate) fn parse_name(name: &str, suffix: &str) -> Option<BlobId> {
     let digits = name.strip_suffix(suffix)?;
     let lower = digits.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
     if digits.len() != 16 || !lower {

@@ -49,17 +49,16 @@ pub use fsck::check::{
     CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check, check_branches, check_state, check_zone,
 };
 pub use fsck::repair::{RepairPlan, plan_repair};
-pub use gc::{Garbage, GcTotals, Migrated, Progress, ReclaimHandle, Reclaimer, Scrubbed};
-pub use gc::{SealObstacle, Unsealed};
+#[cfg(test)]
+use gc::Progress;
+pub use gc::{Garbage, GcTotals, Migrated, ReclaimHandle, Reclaimer, Scrubbed, Unsealed};
 pub use read::residency::{Cursor, OthersContent, Residency};
 pub use recovery::stale_copy::StaleCopyCheck;
 pub use segment_store::{SegmentStore, init_blob_counter};
 pub use space::deletion::Sent;
-pub use space::waiter::{DiskFullPolicy, WhenFull};
-pub use space::waiter::{ZoneBacklog, ZoneBacklogCounter};
+pub use space::waiter::{DiskFullPolicy, WhenFull, ZoneBacklog};
 pub use store_table::StoreShape;
-pub use zones::catch_up_with_earlier_process;
-pub use zones::{Held, ZoneSet, is_own};
+pub use zones::{Held, ZoneSet, catch_up_with_earlier_process, is_own};
 
 /// Internals for the fuzz targets. Not a stable API.
 #[doc(hidden)]

@@ -8,7 +8,7 @@ use nexus_kernel::query::history::{head, read};
 use nexus_kernel::query::scan::{covered_bytes, pinned_extents};
 use nexus_kernel::{BlobId, Ino, Result, Zone, machine};
 
-pub use nexus_kernel::query::scan::{BlobExtent, blob_extents, find_blob, member_blobs};
+pub(crate) use nexus_kernel::query::scan::{BlobExtent, blob_extents, find_blob, member_blobs};
 
 /// The number of a file's extents per read transaction.
 const PAGE_EXTENTS: usize = 1024;
@@ -17,7 +17,7 @@ const MAX_COUNTED_EXTENTS: usize = 1 << 16;
 
 /// A blob's records, combined over all zones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct KnownBlob {
+pub(crate) struct KnownBlob {
     /// Open if any zone says so.
     pub state: BlobState,
     /// The minimum length that the blob must have.
@@ -28,13 +28,13 @@ pub struct KnownBlob {
 
 impl KnownBlob {
     /// Whether less than `percent` of it is live. Shared content can have more live bytes than there are.
-    pub fn is_below(&self, percent: u64) -> bool {
+    pub(crate) fn is_below(&self, percent: u64) -> bool {
         u128::from(self.live) * 100 < u128::from(self.len) * u128::from(percent)
     }
 }
 
 /// All blobs that any of the zones knows.
-pub fn known_blobs(zones: &[Arc<dyn Zone>]) -> Result<BTreeMap<BlobId, KnownBlob>> {
+pub(crate) fn known_blobs(zones: &[Arc<dyn Zone>]) -> Result<BTreeMap<BlobId, KnownBlob>> {
     let mut known: BTreeMap<BlobId, KnownBlob> = BTreeMap::new();
     for zone in zones {
         add_records(&mut known, &member_blobs(&**zone)?);
@@ -43,7 +43,7 @@ pub fn known_blobs(zones: &[Arc<dyn Zone>]) -> Result<BTreeMap<BlobId, KnownBlob
 }
 
 /// Combines the records of one more zone with those in `known`.
-pub fn add_records(known: &mut BTreeMap<BlobId, KnownBlob>, records: &BTreeMap<BlobId, Blob>) {
+pub(crate) fn add_records(known: &mut BTreeMap<BlobId, KnownBlob>, records: &BTreeMap<BlobId, Blob>) {
     for (id, blob) in records {
         let one = known.entry(*id).or_insert(KnownBlob { state: BlobState::Sealed, len: 0, live: 0 });
         one.len = one.len.max(blob.len);
@@ -56,7 +56,7 @@ pub fn add_records(known: &mut BTreeMap<BlobId, KnownBlob>, records: &BTreeMap<B
 
 /// Like [`known_blobs`], but a byte that has several pins, or is pinned and in a live file, counts once, if that may
 /// put its blob below `percent`. This reads the pins of every blob, and the extents of those blobs.
-pub fn known_blobs_exactly(zones: &[Arc<dyn Zone>], percent: u64) -> Result<BTreeMap<BlobId, KnownBlob>> {
+pub(crate) fn known_blobs_exactly(zones: &[Arc<dyn Zone>], percent: u64) -> Result<BTreeMap<BlobId, KnownBlob>> {
     let mut known = known_blobs(zones)?;
     for zone in zones {
         if read(&**zone, head)?.is_none() {
@@ -80,7 +80,7 @@ pub fn known_blobs_exactly(zones: &[Arc<dyn Zone>], percent: u64) -> Result<BTre
 
 /// Lists a file's extents that start at or after `from` and are in blobs that `choose` selects, up to about `limit`.
 /// Also returns whether the list is complete. Those of a snapshot or branch are located.
-pub fn file_extents(
+pub(crate) fn file_extents(
     zone: &dyn Zone,
     (ino, from): (Ino, u64),
     choose: impl Fn(BlobId) -> bool,

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nexus_kernel::model::BlobSlice;
-use nexus_kernel::ports::disk::{Disk, DiskFile};
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::ports::object_store::{Observed, StoreStats};
 use nexus_kernel::{BlobId, Clock, Ino, ObjectStore, Result, StoreId, Zone};
 use parking_lot::Mutex;
@@ -336,14 +336,9 @@ impl SegmentStore {
     }
 
     /// The number of segment and blob files that are open.
-    pub fn open_files(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn open_files(&self) -> usize {
         self.segments.open_files()
-    }
-
-    /// The local file that holds a blob, at the same offsets. Fails with [`nexus_kernel::Error::NotFound`] if the blob
-    /// is deleted or its store has no local files.
-    pub fn local_file(&self, blob: BlobId) -> Result<Arc<dyn DiskFile>> {
-        self.segments.local_file(blob)
     }
 
     /// Whether any store is remote, so that this disk only caches its content.

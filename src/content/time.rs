@@ -3,7 +3,7 @@
 use nexus_kernel::Clock;
 
 /// Milliseconds since 1970.
-pub fn now_ms(clock: &dyn Clock) -> u64 {
+pub(crate) fn now_ms(clock: &dyn Clock) -> u64 {
     let now = clock.now();
     u64::try_from(now.sec).unwrap_or(0).saturating_mul(1_000).saturating_add(u64::from(now.nsec / 1_000_000))
 }

@@ -25,7 +25,7 @@ const MAX_SLICE_BYTES: u64 = 16 << 20;
 const MAX_TRANSIENT_BACKLOG_BYTES: u64 = 256 << 20;
 
 /// Writes file data and GC copies to segments.
-pub struct SegmentWriter {
+pub(crate) struct SegmentWriter {
     ctx: Arc<Context>,
     stores: Arc<StoreTable>,
     segments: Arc<SegmentTable>,
@@ -37,7 +37,7 @@ pub struct SegmentWriter {
 
 impl SegmentWriter {
     /// `segment_bytes` is the capacity of a shared segment in store 0, which limits the size of a slice.
-    pub fn new(
+    pub(crate) fn new(
         ctx: Arc<Context>,
         stores: Arc<StoreTable>,
         segments: Arc<SegmentTable>,
@@ -58,12 +58,12 @@ impl SegmentWriter {
     }
 
     /// The largest write that is stored as one slice.
-    pub fn max_slice_bytes(&self) -> u64 {
+    pub(crate) fn max_slice_bytes(&self) -> u64 {
         self.max_slice_bytes as u64
     }
 
     /// Writes file data, waiting for disk space or uploads if necessary.
-    pub fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {
+    pub(crate) fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {
         let hint = WriteHint { store: self.stores.target(hint.store), ..hint };
         let (mut wait, mut is_retry, has_drawn) = (WaitState::default(), false, Cell::new(false));
         loop {
@@ -85,7 +85,7 @@ impl SegmentWriter {
     }
 
     /// Writes data copied by GC. It may use most of the reserve.
-    pub fn write_copy(&self, store: StoreId, domain: SecurityDomain, data: &[u8]) -> Result<Staged> {
+    pub(crate) fn write_copy(&self, store: StoreId, domain: SecurityDomain, data: &[u8]) -> Result<Staged> {
         self.stage(store, Origin::Gc(domain), &|len| self.space.budget.charge(len, SpaceClass::Gc).map(|()| true), data)
     }
 

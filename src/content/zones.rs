@@ -43,7 +43,7 @@ pub(crate) struct WeakZoneSet {
 
 impl WeakZoneSet {
     /// The zones that are open now.
-    pub fn all(&self) -> Vec<Arc<dyn Zone>> {
+    pub(crate) fn all(&self) -> Vec<Arc<dyn Zone>> {
         match self.set.upgrade() {
             Some(set) => ZoneSet(set).all(),
             None => self.zones.iter().filter_map(Weak::upgrade).collect(),
@@ -51,7 +51,7 @@ impl WeakZoneSet {
     }
 
     /// Whether any zone has a hold.
-    pub fn holds_anything(&self) -> bool {
+    pub(crate) fn holds_anything(&self) -> bool {
         self.set.upgrade().is_some_and(|set| ZoneSet(set).holds_anything())
     }
 }
@@ -111,7 +111,7 @@ impl ZoneSet {
     }
 
     /// Whether a hold protects the blob, regardless of the open zones.
-    pub fn holds(&self, blob: BlobId) -> bool {
+    pub(crate) fn holds(&self, blob: BlobId) -> bool {
         self.0.read().held.values().any(|held| match held {
             Held::Everything => true,
             Held::Blobs(blobs) => blobs.contains(&blob),
@@ -119,7 +119,7 @@ impl ZoneSet {
     }
 
     /// Whether there is any hold.
-    pub fn holds_anything(&self) -> bool {
+    pub(crate) fn holds_anything(&self) -> bool {
         !self.0.read().held.is_empty()
     }
 }

@@ -76,7 +76,6 @@ named! {
 
 /// Pairs that are refused for one reason.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Refusal {
     /// Each of these is refused in each of the situations.
     pub operations: &'static [Operation],

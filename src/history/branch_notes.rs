@@ -27,7 +27,6 @@ pub(crate) const USED: &str = "used";
 
 /// The notes about a branch.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct BranchNotes {
     /// The user or agent that has created it, followed by those above that one. It is empty for the volume's owner.
     pub lineage: Vec<String>,
@@ -107,7 +106,7 @@ impl Notes<'_> {
     }
 
     /// Returns only [`BranchNotes::expires`].
-    pub fn branch_expiry(&self, id: u64) -> Option<i64> {
+    pub(crate) fn branch_expiry(&self, id: u64) -> Option<i64> {
         expiry(&self.0.catalog.notes_dir(BranchId(id)))
     }
 

@@ -54,12 +54,12 @@ impl Timeline {
     }
 
     /// Opens one of its snapshots, without giving it an index.
-    pub fn open_snapshot(&self, snapshot: &Snapshot) -> KernelResult<SnapshotZone> {
+    pub(crate) fn open_snapshot(&self, snapshot: &Snapshot) -> KernelResult<SnapshotZone> {
         SnapshotZone::open(self.zone.clone(), snapshot.point)
     }
 
     /// Returns the directory `home`, or if that has been removed, the one that is at `path` now.
-    pub fn find_home(&self, home: Ino, path: &[u8]) -> KernelResult<Option<Ino>> {
+    pub(crate) fn find_home(&self, home: Ino, path: &[u8]) -> KernelResult<Option<Ino>> {
         if self.zone.inode(home)?.is_some_and(|inode| inode.nlink > 0) {
             return Ok(Some(home));
         }
@@ -74,7 +74,7 @@ impl Timeline {
     }
 
     /// Returns whether the directory of a snapshot has become a zone since, or part of one.
-    pub fn is_shared_since(&self, snapshot: &Snapshot) -> KernelResult<bool> {
+    pub(crate) fn is_shared_since(&self, snapshot: &Snapshot) -> KernelResult<bool> {
         if let Some(home) = self.zone.inode(snapshot.home)?.filter(|inode| inode.nlink > 0) {
             return Ok(home.flags.has(InodeFlags::MOUNT));
         }
@@ -278,7 +278,7 @@ impl Catalog {
     }
 
     /// Returns a zone or branch, or `None` if it has been removed, its zone is not open, or that lacks its base.
-    pub fn timeline(&self, id: BranchParent) -> KernelResult<Option<Timeline>> {
+    pub(crate) fn timeline(&self, id: BranchParent) -> KernelResult<Option<Timeline>> {
         let BranchParent::Branch(branch) = id else { return Ok(self.zones().into_iter().find(|zone| zone.id == id)) };
         let current = || {
             let record = read(&*self.engine.root, |state| history::branch(state, branch));

@@ -28,7 +28,7 @@ pub enum Area {
 
 impl Area {
     /// A whole zone or branch.
-    pub fn whole(timeline: BranchParent) -> Area {
+    pub(crate) fn whole(timeline: BranchParent) -> Area {
         Area::Directory(timeline, PathBuf::new())
     }
 
@@ -63,7 +63,7 @@ pub struct Claim<'a> {
 
 impl Claims {
     /// Waits until no other thread holds any part of `areas`. Fails only if this thread's operation is cancelled first.
-    pub fn claim(&self, areas: Vec<Area>) -> Result<Claim<'_>> {
+    pub(crate) fn claim(&self, areas: Vec<Area>) -> Result<Claim<'_>> {
         let owner = thread::current().id();
         let is_in_the_way = |other: &Held| {
             other.owner != owner && other.areas.iter().any(|held| areas.iter().any(|area| area.overlaps(held)))

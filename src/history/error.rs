@@ -1,5 +1,5 @@
 //! The errors of this crate, which are those of a volume.
 
-pub use nexus_errors::VolumeError as Error;
+pub(crate) use nexus_errors::VolumeError as Error;
 
-pub type Result<T> = std::result::Result<T, Error>;
+pub(crate) type Result<T> = std::result::Result<T, Error>;

@@ -29,7 +29,7 @@ struct Claim<'a> {
 
 impl<'a> HiddenBranch<'a> {
     /// Branches the current state of `dir`.
-    pub fn create(catalog: &'a Catalog, parent: &Timeline, dir: Ino) -> Result<HiddenBranch<'a>> {
+    pub(crate) fn create(catalog: &'a Catalog, parent: &Timeline, dir: Ino) -> Result<HiddenBranch<'a>> {
         catalog.engine.check_writable()?;
         let id = BranchId(names::random());
         let hold = Hold { host: catalog.host_id(), branch: id };

@@ -5,6 +5,10 @@
 //!
 //! Programs use this crate through `nexus::snapshots` and `nexus::quotas`. What `nexus` does not export, and the methods
 //! that are hidden from the documentation, serve to wire a volume and may change in any release.
+#![cfg_attr(
+    not(feature = "cluster"),
+    allow(dead_code, unused_imports, reason = "the optional features use more of the crate")
+)]
 
 mod branch_notes;
 mod branches;
@@ -33,15 +37,13 @@ mod types;
 pub mod units;
 pub mod zone_quotas;
 
-pub use branch_notes::{BranchNotes, Notes};
+pub use branch_notes::BranchNotes;
 pub use branches::OpenBranch;
-pub use changes::plain;
 pub use changes::{
-    BranchCommits, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile,
-    MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, MergeRights, Omission, PathChange, PathFilter,
-    RestorePreview, RestoreReport, RunDetails, Side, Touched, UndoReport, UndoRequest, UnmergedWork, merge_text,
+    BranchCommits, ChangeStatus, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile, MergeOptions,
+    MergeOrigin, MergeReport, MergeRights, NoteKind, PathChange, PathFilter, RestoreReport, RevertOptions, RunDetails,
+    Side, Touched, TypedNote, UndoReport, UndoRequest, UnmergedWork, merge_text, plain, release_free_memory,
 };
-pub use changes::{NoteKind, RevertOptions, TypedNote, release_free_memory};
 #[cfg(feature = "cluster")]
 pub use changes::{WHOLE_ZONE, is_program};
 pub use client_changes::{ClientChanges, ClientSession};

@@ -181,11 +181,11 @@ impl SnapshotManager {
     }
 
     /// Lists the snapshots of one zone or branch, which leaves other zones idle, or else of all.
-    pub fn list_in(&self, zone: Option<ZoneIndex>, with_space: bool) -> Result<Vec<SnapshotInfo>> {
+    fn list_in(&self, zone: Option<ZoneIndex>, with_space: bool) -> Result<Vec<SnapshotInfo>> {
         self.list_with(zone, with_space.then_some(Freshness::Current))
     }
 
-    /// Like [`SnapshotManager::list_in`] with sizes. Those of a large history come from its last measurement.
+    /// Like `SnapshotManager::list_in` with sizes. Those of a large history come from its last measurement.
     pub fn list_with_recent_space(&self, zone: Option<ZoneIndex>) -> Result<Vec<SnapshotInfo>> {
         self.list_with(zone, Some(Freshness::Recent))
     }

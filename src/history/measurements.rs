@@ -30,11 +30,11 @@ pub(crate) struct Measurement {
 
 impl Measurement {
     /// Its age in seconds, if it is of a large history whose log has moved on to `position`.
-    pub fn age_if_outdated(&self, position: Lsn) -> Option<u64> {
+    pub(crate) fn age_if_outdated(&self, position: Lsn) -> Option<u64> {
         (self.is_large() && position != self.position).then(|| self.began.elapsed().as_secs())
     }
 
-    pub fn is_large(&self) -> bool {
+    pub(crate) fn is_large(&self) -> bool {
         self.records > SMALL_HISTORY
     }
 }
@@ -44,15 +44,15 @@ impl Measurement {
 pub(crate) struct Measurements(Mutex<HashMap<BranchParent, Arc<Measurement>>>);
 
 impl Measurements {
-    pub fn last(&self, of: BranchParent) -> Option<Arc<Measurement>> {
+    pub(crate) fn last(&self, of: BranchParent) -> Option<Arc<Measurement>> {
         self.0.lock().get(&of).cloned()
     }
 
-    pub fn insert(&self, of: BranchParent, measurement: Arc<Measurement>) {
+    pub(crate) fn insert(&self, of: BranchParent, measurement: Arc<Measurement>) {
         self.0.lock().insert(of, measurement);
     }
 
-    pub fn retain(&self, is_kept: impl Fn(BranchParent) -> bool) {
+    pub(crate) fn retain(&self, is_kept: impl Fn(BranchParent) -> bool) {
         self.0.lock().retain(|of, _| is_kept(*of));
     }
 }

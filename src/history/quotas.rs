@@ -29,7 +29,6 @@ pub struct QuotaChange {
 
 /// A quota and its usage.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct QuotaInfo {
     /// Its directory, or the root of its branch.
     pub place: Place,

@@ -23,7 +23,6 @@ impl From<&str> for Selector {
 
 /// The directory that a snapshot, schedule or branch belongs to.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct Place {
     /// The zone or branch that has the directory.
     pub zone: ZoneIndex,
@@ -37,7 +36,6 @@ pub struct Place {
 
 /// A snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct SnapshotInfo {
     /// Its name.
     pub name: String,
@@ -67,7 +65,6 @@ pub struct Schedule {
 
 /// The space that all snapshots of a volume hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
-#[non_exhaustive]
 pub struct SnapshotSpace {
     /// The number of snapshots, without the internal ones.
     pub snapshots: usize,
@@ -92,7 +89,6 @@ fn is_zero(bytes: &u64) -> bool {
 
 /// A branch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct BranchInfo {
     /// Its name.
     pub name: String,

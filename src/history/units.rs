@@ -5,10 +5,12 @@ use nexus_kernel::query::names;
 use nexus_kernel::{Ino, Name, Result, Zone};
 
 #[doc(inline)]
-pub use crate::rules::units::{DATABASE, GIT, OTHER_REPOSITORIES, is_journal, may_be_database, stem};
+pub use crate::rules::units::DATABASE;
+use crate::rules::units::{GIT, OTHER_REPOSITORIES};
+pub(crate) use crate::rules::units::{is_journal, stem};
 
 /// Returns the other files of the database that the file `name` in `dir` may belong to.
-pub fn database_siblings(zone: &dyn Zone, dir: Ino, name: &[u8]) -> Result<Vec<Ino>> {
+pub(crate) fn database_siblings(zone: &dyn Zone, dir: Ino, name: &[u8]) -> Result<Vec<Ino>> {
     let mut found = Vec::new();
     for sibling in DATABASE.iter().map(|suffix| [stem(name), suffix.as_bytes()].concat()) {
         if let Some(sibling) = Name::new(&sibling).ok().filter(|_| sibling != name) {
@@ -19,17 +21,17 @@ pub fn database_siblings(zone: &dyn Zone, dir: Ino, name: &[u8]) -> Result<Vec<I
 }
 
 /// Returns whether a directory passes git's own test for a repository: it has `HEAD`, `objects` and `refs`.
-pub fn has_git_layout(zone: &dyn Zone, dir: Ino) -> Result<bool> {
+pub(crate) fn has_git_layout(zone: &dyn Zone, dir: Ino) -> Result<bool> {
     read(zone, |state| names::has_git_layout(state, dir))
 }
 
 /// Returns whether the directory `dir`, which has this name, is a repository.
-pub fn is_repository(zone: &dyn Zone, dir: Ino, name: &[u8]) -> Result<bool> {
+pub(crate) fn is_repository(zone: &dyn Zone, dir: Ino, name: &[u8]) -> Result<bool> {
     Ok(name == GIT || OTHER_REPOSITORIES.contains(&name) || has_git_layout(zone, dir)?)
 }
 
 /// Returns everything below a directory.
-pub fn descendants(zone: &dyn Zone, dir: Ino) -> Result<Vec<Ino>> {
+pub(crate) fn descendants(zone: &dyn Zone, dir: Ino) -> Result<Vec<Ino>> {
     use nexus_kernel::query::tree::{Next, walk_zone};
 
     let mut found = Vec::new();

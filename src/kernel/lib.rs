@@ -10,7 +10,7 @@
 //! use nexus_kernel::{FileId, Metastore, NexusFs, Result};
 //!
 //! fn make_directory(metastore: Arc<dyn Metastore>) -> Result<FileId> {
-//!     let fs = NexusFs::builder(metastore).build()?;
+//!     let fs = NexusFs::with_metastore(metastore)?;
 //!     fs.mknod(&Caller::ROOT, FileId::ROOT, b"docs", NewKind::Directory, 0o755)?;
 //!     Ok(fs.lookup(FileId::ROOT, b"docs")?.node)
 //! }

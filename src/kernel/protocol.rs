@@ -13,10 +13,8 @@ use crate::vfs::{FileSystem, Follow, MountTable, RequestContext, Resolved, SetAt
 
 const TRUSTED: &RequestContext<'static> = &RequestContext::ROOT;
 
-/// The maximum number of symbolic links followed in one path, as in Linux.
-pub const MAX_LINKS_FOLLOWED: usize = 40;
 /// The maximum length of a path in bytes, before symbolic links are expanded.
-pub const MAX_PATH_BYTES: usize = 4096;
+const MAX_PATH_BYTES: usize = 4096;
 
 /// Whether to follow a symbolic link that is the last component of a path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,7 +35,7 @@ pub enum LastLink {
 /// root or ends in `.` or `..`, and by default with [`Error::NotSupported`].
 pub trait FileMetadataProtocol: Send + Sync {
     /// Resolves a path to a file id. Fails with [`Error::NotFound`], with [`Error::NotDirectory`] if an intermediate
-    /// component is not a directory, with [`Error::LinkLoop`] after [`MAX_LINKS_FOLLOWED`] symbolic links, or with
+    /// component is not a directory, with [`Error::LinkLoop`] after 40 symbolic links, or with
     /// [`Error::NameTooLong`].
     fn resolve(&self, path: &[u8], last: LastLink) -> Result<FileId>;
 

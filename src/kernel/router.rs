@@ -73,7 +73,7 @@ impl VfsRouter {
     }
 
     /// Returns whether a zone is, or might be, one that failed to open.
-    pub fn is_closed(&self, zone: &[u8; 16]) -> bool {
+    pub(crate) fn is_closed(&self, zone: &[u8; 16]) -> bool {
         self.closed.read().iter().any(|closed| closed.is_none_or(|closed| closed == *zone))
     }
 
@@ -87,7 +87,7 @@ impl VfsRouter {
     }
 
     /// Adds a zone at a given index. Fails with [`Error::Exists`] if the index is taken.
-    pub fn attach_at(&self, index: ZoneIndex, zone: Arc<dyn Zone>) -> Result<()> {
+    pub(crate) fn attach_at(&self, index: ZoneIndex, zone: Arc<dyn Zone>) -> Result<()> {
         let mut zones = self.zones.write();
         if self.is_view(index) {
             return Err(Error::NoSpace);
@@ -132,11 +132,6 @@ impl VfsRouter {
     /// Returns all views with their indexes.
     pub fn views(&self) -> Vec<(ZoneIndex, View)> {
         self.views.read().by_index.iter().map(|(index, (view, _))| (ZoneIndex(*index), *view)).collect()
-    }
-
-    /// Returns the index of a view. If it has none, adds the zone that `open` returns.
-    pub fn attach_view(&self, view: View, open: impl FnOnce() -> Arc<dyn Zone>) -> Result<ZoneIndex> {
-        self.attach_as(view, None, open)
     }
 
     fn attach_as(

@@ -9,7 +9,6 @@ use std::{fs, io};
 
 /// One line of the mount table, with its escapes decoded.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct Mount {
     /// The mount id, which is unique across namespaces.
     pub id: u64,
@@ -31,7 +30,6 @@ pub struct Mount {
 
 /// The mount table of a process.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct MountInfo {
     /// The mounts, oldest first.
     pub mounts: Vec<Mount>,

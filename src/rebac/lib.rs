@@ -40,5 +40,9 @@ pub use engine::Engine;
 pub use error::{Error, Result};
 pub use model::{Expression, Model};
 pub use source::{MemoryTuples, TupleSource};
-pub use store_file::{TestReport, run_store_file};
-pub use tuple::{Condition, Context, Object, Tuple, User, UserFilter};
+#[cfg(test)]
+use store_file::TestReport;
+pub use store_file::run_store_file;
+#[cfg(test)]
+use tuple::UserFilter;
+pub use tuple::{Condition, Context, Object, Tuple, User};

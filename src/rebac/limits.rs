@@ -5,41 +5,41 @@ use crate::error::{Error, Result};
 /// The size of a model's text.
 pub const MAX_MODEL_BYTES: usize = 256 << 10;
 /// The types in a model.
-pub const MAX_TYPES: usize = 1000;
+pub(crate) const MAX_TYPES: usize = 1000;
 /// The entries between the brackets of one relation.
-pub const MAX_RESTRICTIONS: usize = 100;
+pub(crate) const MAX_RESTRICTIONS: usize = 100;
 /// The length of the name of a type, a relation, a condition or a parameter.
-pub const MAX_NAME_BYTES: usize = 254;
+pub(crate) const MAX_NAME_BYTES: usize = 254;
 /// The length of an object's id.
-pub const MAX_ID_BYTES: usize = 512;
+pub(crate) const MAX_ID_BYTES: usize = 512;
 /// Nested parentheses in a relation, brackets in a condition, and lists or maps in a parameter.
-pub const MAX_NESTING: usize = 16;
+pub(crate) const MAX_NESTING: usize = 16;
 /// The conditions in a model.
-pub const MAX_CONDITIONS: usize = 100;
+pub(crate) const MAX_CONDITIONS: usize = 100;
 /// The length of a condition's expression.
-pub const MAX_EXPRESSION_BYTES: usize = 2048;
+pub(crate) const MAX_EXPRESSION_BYTES: usize = 2048;
 /// The height of a condition's syntax tree, which also grows with chains such as `a + b + c`.
-pub const MAX_EXPRESSION_DEPTH: usize = 24;
+pub(crate) const MAX_EXPRESSION_DEPTH: usize = 24;
 /// The steps that one evaluation of a condition may take in the worst case, given the sizes of its parameters.
-pub const MAX_CONDITION_STEPS: u64 = 1_000_000;
+pub(crate) const MAX_CONDITION_STEPS: u64 = 1_000_000;
 /// The tuples that a query follows in a row, unless [`with_max_depth`](crate::Engine::with_max_depth) sets another.
-pub const DEFAULT_MAX_DEPTH: usize = 25;
+pub(crate) const DEFAULT_MAX_DEPTH: usize = 25;
 /// The usersets or parents that a query follows from one relation of one object. Plain users do not count.
-pub const MAX_FAN_OUT: usize = 10_000;
+pub(crate) const MAX_FAN_OUT: usize = 10_000;
 /// The contextual tuples of a query.
-pub const MAX_CONTEXTUAL_TUPLES: usize = 1000;
+pub(crate) const MAX_CONTEXTUAL_TUPLES: usize = 1000;
 /// The steps of one check. Reading a tuple is one step, and following a tuple or an operand is 20.
-pub const MAX_CHECK_STEPS: u64 = 5_000_000;
+pub(crate) const MAX_CHECK_STEPS: u64 = 5_000_000;
 /// The steps of all the checks behind one listing.
-pub const MAX_LIST_STEPS: u64 = 100_000_000;
+pub(crate) const MAX_LIST_STEPS: u64 = 100_000_000;
 /// The size of a store file, and of each file that it names.
-pub const MAX_FILE_BYTES: u64 = 64 << 20;
+pub(crate) const MAX_FILE_BYTES: u64 = 64 << 20;
 /// Nested brackets and braces in a YAML file.
-pub const MAX_YAML_NESTING: usize = 128;
+pub(crate) const MAX_YAML_NESTING: usize = 128;
 /// How many times its own size a YAML file may be with its aliases expanded. 4 MiB are always allowed.
-pub const MAX_YAML_EXPANSION: usize = 8;
+pub(crate) const MAX_YAML_EXPANSION: usize = 8;
 /// The tuples of a store file or of one of its tests, with those of the files that it names.
-pub const MAX_STORE_TUPLES: usize = 1_000_000;
+pub(crate) const MAX_STORE_TUPLES: usize = 1_000_000;
 
 /// Counts steps up to a limit.
 pub(crate) struct Budget {

@@ -42,7 +42,8 @@ impl MemoryTuples {
     }
 
     /// The number of tuples.
-    pub fn len(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn len(&self) -> usize {
         self.positions.len()
     }
 

@@ -78,20 +78,20 @@ fn load(chain_file: &Path, key_file: &Path) -> io::Result<Loaded> {
 }
 
 impl Certificate {
-    pub fn open(chain_file: &Path, key_file: &Path) -> io::Result<Certificate> {
+    pub(crate) fn open(chain_file: &Path, key_file: &Path) -> io::Result<Certificate> {
         let state = Mutex::new(load(chain_file, key_file)?);
         Ok(Certificate { chain_file: chain_file.to_owned(), key_file: key_file.to_owned(), state })
     }
 
     /// The certificate for a handshake.
-    pub fn key(&self) -> Arc<CertifiedKey> {
+    pub(crate) fn key(&self) -> Arc<CertifiedKey> {
         if self.state.lock().read_at.elapsed() >= RELOAD_INTERVAL {
             self.reload();
         }
         self.state.lock().key.clone()
     }
 
-    pub fn status(&self) -> CertificateStatus {
+    pub(crate) fn status(&self) -> CertificateStatus {
         self.reload();
         self.state.lock().status.clone()
     }

@@ -16,10 +16,9 @@ pub use client::{
     SavedClient, control,
 };
 pub use server::{
-    Backend, ClientInfo, Delegator, Export, FileRights, Fork, Limits, Login, Refusal, SavedSession, Server,
-    ServerStats, WorkspaceExport, WorkspaceRequest,
+    Backend, ClientCache, Delegator, Export, FileRights, Fork, Limits, Login, Observer, Refusal, SavedSession, Server,
+    WorkspaceExport, WorkspaceRequest, fuzz,
 };
-pub use server::{ClientCache, Observer, fuzz};
 pub use workspace::Workspace;
 
 /// The port on which a server listens unless it is given another.

@@ -1,6 +1,6 @@
 //! The server's certificates, and the pins by which tokens name its key.
 //!
-//! A client with a pin asks for the server name [`PINNED_NAME`], and gets the certificate of the pinned key. Pinned
+//! A client with a pin asks for the server name `PINNED_NAME`, and gets the certificate of the pinned key. Pinned
 //! tokens therefore go on working when a server gets a real certificate.
 
 use std::io;
@@ -22,7 +22,7 @@ pub use crate::certificate::CertificateStatus;
 use crate::certificate::{Certificate, provider, read_certificates};
 
 /// The server name of the certificate that a server makes for itself.
-pub const PINNED_NAME: &str = "pinned.nexus.invalid";
+pub(crate) const PINNED_NAME: &str = "pinned.nexus.invalid";
 /// Only API tokens and the tickets of jobs have pins. The tokens of an OpenID Connect provider contain dots of their own.
 const PINNED_PREFIXES: [&str; 2] = ["nxs_", "nxj_"];
 

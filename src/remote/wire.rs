@@ -9,32 +9,32 @@ use nexus_kernel::model::{FileKind, FileLock, Inode, InodeFlags, LAST_BYTE, Lock
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{OpenFlags, SetAttr, SetTime};
 use nexus_kernel::{Error, FileId, Ino, Result, Timestamp};
-pub use nexus_proto::fs as pb;
-pub use pb::error::Code;
-pub use pb::request::Operation;
+pub(crate) use nexus_proto::fs as pb;
+pub(crate) use pb::error::Code;
+pub(crate) use pb::request::Operation;
 
 /// The header of a reply in which a server warns of the client's token.
 pub(crate) const WARNING_HEADER: &str = "nexus-warning";
 /// The most content in one read or write.
-pub const MAX_DATA_BYTES: usize = 1 << 20;
+pub(crate) const MAX_DATA_BYTES: usize = 1 << 20;
 /// The largest message from a client.
-pub const MAX_REQUEST_BYTES: usize = MAX_DATA_BYTES + (64 << 10);
+pub(crate) const MAX_REQUEST_BYTES: usize = MAX_DATA_BYTES + (64 << 10);
 /// The largest message from a server. Replies of the control protocol have up to 16 MiB.
-pub const MAX_REPLY_BYTES: usize = 17 << 20;
+pub(crate) const MAX_REPLY_BYTES: usize = 17 << 20;
 /// The HTTP/2 flow-control window. It allows 200 MB/s at a round trip of 10 ms.
-pub const WINDOW_BYTES: u32 = 2 << 20;
+pub(crate) const WINDOW_BYTES: u32 = 2 << 20;
 /// The largest HTTP/2 frame. With the default of 16 KiB, each frame costs a system call at both ends.
-pub const FRAME_BYTES: u32 = 256 << 10;
+pub(crate) const FRAME_BYTES: u32 = 256 << 10;
 /// A connection is pinged after this much silence, and closed if the answer takes as long again.
-pub const KEEPALIVE: Duration = Duration::from_secs(5);
+pub(crate) const KEEPALIVE: Duration = Duration::from_secs(5);
 /// The most files on which a session has grants.
-pub const MAX_GRANTED_FILES: usize = 100_000;
+pub(crate) const MAX_GRANTED_FILES: usize = 100_000;
 
 /// The most inode numbers in one reservation.
-pub const MAX_RESERVED: u32 = 4096;
+pub(crate) const MAX_RESERVED: u32 = 4096;
 /// The most files in one prefetch, and the size of the largest. Together they have at most [`MAX_DATA_BYTES`].
-pub const MAX_PREFETCHED_FILES: usize = 256;
-pub const MAX_PREFETCHED_FILE_BYTES: u64 = 128 << 10;
+pub(crate) const MAX_PREFETCHED_FILES: usize = 256;
+pub(crate) const MAX_PREFETCHED_FILE_BYTES: u64 = 128 << 10;
 
 const TYPE_BITS: u32 = 0o170_000;
 const KINDS: [FileKind; 7] = [
@@ -50,7 +50,7 @@ const KINDS: [FileKind; 7] = [
 /// Defines both directions of the mapping between errors without a message and their codes.
 macro_rules! error_codes {
     ($($name:ident)*) => {
-        pub fn error_to_wire(error: &Error) -> pb::Error {
+        pub(crate) fn error_to_wire(error: &Error) -> pb::Error {
             let (code, message) = match error {
                 $(Error::$name => (Code::$name, ""),)*
                 // The details can name files and stores that the client may not see.
@@ -61,7 +61,7 @@ macro_rules! error_codes {
             pb::Error { code: code.into(), message: message.to_owned() }
         }
 
-        pub fn error_from_wire(error: &pb::Error) -> Error {
+        pub(crate) fn error_from_wire(error: &pb::Error) -> Error {
             match error.code() {
                 $(Code::$name => Error::$name,)*
                 Code::StalePath => Error::Stale,
@@ -78,7 +78,7 @@ error_codes! {
 }
 
 /// Whether an operation changes files, so that it must not run again if its outcome is unknown.
-pub fn is_change(operation: &Operation) -> bool {
+pub(crate) fn is_change(operation: &Operation) -> bool {
     use Operation::*;
     match operation {
         Setattr(_) | SetProtection(_) | Mknod(_) | Link(_) | Unlink(_) | Rmdir(_) | Rename(_) | Create(_) => true,
@@ -92,34 +92,34 @@ pub fn is_change(operation: &Operation) -> bool {
 }
 
 /// Whether two states of one file have the same content.
-pub fn is_same_version(one: &Inode, other: &Inode) -> bool {
+pub(crate) fn is_same_version(one: &Inode, other: &Inode) -> bool {
     one.ctime == other.ctime && one.mtime == other.mtime && one.size == other.size
 }
 
 /// Whether a listed name is one component. Callers join it to paths on their own machine.
-pub fn is_valid_name(name: &[u8]) -> bool {
+pub(crate) fn is_valid_name(name: &[u8]) -> bool {
     !name.is_empty() && !name.contains(&b'/') && !name.contains(&0)
 }
 
 /// Whether a name contains one of `Delegation.ruled_names`.
-pub fn is_ruled(ruled_names: &[Bytes], name: &[u8]) -> bool {
+pub(crate) fn is_ruled(ruled_names: &[Bytes], name: &[u8]) -> bool {
     ruled_names.iter().any(|part| memchr::memmem::find(name, part).is_some())
 }
 
-pub fn kind_from_wire(mode: u32) -> Result<FileKind> {
+pub(crate) fn kind_from_wire(mode: u32) -> Result<FileKind> {
     KINDS.into_iter().find(|kind| kind.mode_bits() == mode & TYPE_BITS).ok_or(Error::Invalid)
 }
 
-pub fn time_to_wire(time: Timestamp) -> Option<pb::Time> {
+pub(crate) fn time_to_wire(time: Timestamp) -> Option<pb::Time> {
     Some(pb::Time { sec: time.sec, nsec: time.nsec })
 }
 
-pub fn time_from_wire(time: Option<pb::Time>) -> Result<Timestamp> {
+pub(crate) fn time_from_wire(time: Option<pb::Time>) -> Result<Timestamp> {
     let pb::Time { sec, nsec } = time.filter(|time| time.nsec < 1_000_000_000).ok_or(Error::Invalid)?;
     Ok(Timestamp { sec, nsec })
 }
 
-pub fn attr_to_wire(file: u64, inode: &Inode) -> pb::Attr {
+pub(crate) fn attr_to_wire(file: u64, inode: &Inode) -> pb::Attr {
     pb::Attr {
         file,
         mode: inode.kind.mode_bits() | inode.mode,
@@ -137,7 +137,7 @@ pub fn attr_to_wire(file: u64, inode: &Inode) -> pb::Attr {
     }
 }
 
-pub fn attr_from_wire(attr: Option<&pb::Attr>) -> Result<Attr> {
+pub(crate) fn attr_from_wire(attr: Option<&pb::Attr>) -> Result<Attr> {
     let attr = attr.ok_or(Error::Invalid)?;
     let inode = Inode {
         kind: kind_from_wire(attr.mode)?,
@@ -158,7 +158,7 @@ pub fn attr_from_wire(attr: Option<&pb::Attr>) -> Result<Attr> {
     Ok(Attr { node: FileId(attr.file), inode })
 }
 
-pub fn set_attr_to_wire(change: &SetAttr) -> pb::SetAttr {
+pub(crate) fn set_attr_to_wire(change: &SetAttr) -> pb::SetAttr {
     let time = |time| match time {
         SetTime::Now => pb::SetTime { at: None },
         SetTime::At(time) => pb::SetTime { at: time_to_wire(time) },
@@ -167,13 +167,13 @@ pub fn set_attr_to_wire(change: &SetAttr) -> pb::SetAttr {
     pb::SetAttr { mode, uid, gid, size, atime: atime.map(time), mtime: mtime.map(time) }
 }
 
-pub fn set_attr_from_wire(change: &pb::SetAttr) -> Result<SetAttr> {
+pub(crate) fn set_attr_from_wire(change: &pb::SetAttr) -> Result<SetAttr> {
     let time = |time: pb::SetTime| time.at.map_or(Ok(SetTime::Now), |at| time_from_wire(Some(at)).map(SetTime::At));
     let pb::SetAttr { mode, uid, gid, size, atime, mtime } = *change;
     Ok(SetAttr { mode, uid, gid, size, atime: atime.map(time).transpose()?, mtime: mtime.map(time).transpose()? })
 }
 
-pub fn mknod_to_wire(name: &[u8], kind: NewKind, mode: u32) -> pb::Mknod {
+pub(crate) fn mknod_to_wire(name: &[u8], kind: NewKind, mode: u32) -> pb::Mknod {
     let (kind, rdev, target) = match kind {
         NewKind::Regular => (FileKind::Regular, 0, Vec::new()),
         NewKind::Directory => (FileKind::Directory, 0, Vec::new()),
@@ -186,7 +186,7 @@ pub fn mknod_to_wire(name: &[u8], kind: NewKind, mode: u32) -> pb::Mknod {
     pb::Mknod { name: name.to_vec().into(), mode: kind.mode_bits() | mode & 0o7777, rdev, target: target.into() }
 }
 
-pub fn new_kind_from_wire(mknod: &pb::Mknod) -> Result<NewKind> {
+pub(crate) fn new_kind_from_wire(mknod: &pb::Mknod) -> Result<NewKind> {
     Ok(match kind_from_wire(mknod.mode)? {
         FileKind::Regular => NewKind::Regular,
         FileKind::Directory | FileKind::Mount => NewKind::Directory,
@@ -199,34 +199,34 @@ pub fn new_kind_from_wire(mknod: &pb::Mknod) -> Result<NewKind> {
     })
 }
 
-pub fn flags_to_wire(flags: OpenFlags) -> Option<pb::OpenFlags> {
+pub(crate) fn flags_to_wire(flags: OpenFlags) -> Option<pb::OpenFlags> {
     let OpenFlags { read, write, append, truncate, exclusive, .. } = flags;
     Some(pb::OpenFlags { read, write, append, truncate, exclusive })
 }
 
 /// The session checks by itself whether the client's path is current, so a file counts as just resolved.
-pub fn flags_from_wire(flags: Option<pb::OpenFlags>) -> Result<OpenFlags> {
+pub(crate) fn flags_from_wire(flags: Option<pb::OpenFlags>) -> Result<OpenFlags> {
     let pb::OpenFlags { read, write, append, truncate, exclusive } = flags.ok_or(Error::Invalid)?;
     Ok(OpenFlags { read, write, append, truncate, exclusive, just_resolved: true })
 }
 
-pub fn lock_to_wire(lock: &LockRequest, wait: bool) -> pb::Lock {
+pub(crate) fn lock_to_wire(lock: &LockRequest, wait: bool) -> pb::Lock {
     let LockRequest { owner, flock, pid, exclusive, start, end } = *lock;
     pb::Lock { owner, flock, pid, exclusive, start, end, wait }
 }
 
-pub fn lock_from_wire(lock: &pb::Lock) -> FileLock {
+pub(crate) fn lock_from_wire(lock: &pb::Lock) -> FileLock {
     let pb::Lock { owner, flock, pid, exclusive, start, end, .. } = *lock;
     let owner = LockOwner { session: LockSession { member: 0, number: 0 }, owner, flock };
     FileLock { owner, pid, exclusive, start, end: end.min(LAST_BYTE) }
 }
 
-pub fn stats_to_wire(stats: FsStats) -> pb::FsStats {
+pub(crate) fn stats_to_wire(stats: FsStats) -> pb::FsStats {
     let FsStats { total_bytes, free_bytes, available_bytes, used_inodes, free_inodes } = stats;
     pb::FsStats { total_bytes, free_bytes, available_bytes, used_inodes, free_inodes }
 }
 
-pub fn stats_from_wire(stats: pb::FsStats) -> FsStats {
+pub(crate) fn stats_from_wire(stats: pb::FsStats) -> FsStats {
     let pb::FsStats { total_bytes, free_bytes, available_bytes, used_inodes, free_inodes } = stats;
     FsStats { total_bytes, free_bytes, available_bytes, used_inodes, free_inodes }
 }
@@ -234,13 +234,13 @@ pub fn stats_from_wire(stats: pb::FsStats) -> FsStats {
 /// Defines both directions of the mapping between two enums with the same variants.
 macro_rules! same_variants {
     ($to:ident, $from:ident, $own:ident, $message:ident: $($name:ident)*) => {
-        pub fn $to(value: $own) -> i32 {
+        pub(crate) fn $to(value: $own) -> i32 {
             match value {
                 $($own::$name => pb::$message::Mode::$name.into(),)*
             }
         }
 
-        pub fn $from(value: i32) -> Result<$own> {
+        pub(crate) fn $from(value: i32) -> Result<$own> {
             Ok(match pb::$message::Mode::try_from(value).map_err(|_| Error::NotSupported)? {
                 $(pb::$message::Mode::$name => $own::$name,)*
             })

@@ -11,31 +11,31 @@ use crate::util::nanoseconds;
 
 /// Reads the clock that the `Host` provides.
 #[derive(Clone, Copy)]
-pub struct WallClock<'a>(pub &'a dyn Clock);
+pub(crate) struct WallClock<'a>(pub &'a dyn Clock);
 
 impl WallClock<'_> {
-    pub fn now(self) -> Timestamp {
+    pub(crate) fn now(self) -> Timestamp {
         self.0.now()
     }
 
     /// Seconds since 1970.
-    pub fn now_sec(self) -> i64 {
+    pub(crate) fn now_sec(self) -> i64 {
         self.now().sec
     }
 
     /// Milliseconds since 1970.
-    pub fn now_ms(self) -> i64 {
+    pub(crate) fn now_ms(self) -> i64 {
         self.now_ns() / 1_000_000
     }
 
     /// Nanoseconds since 1970.
-    pub fn now_ns(self) -> i64 {
+    pub(crate) fn now_ns(self) -> i64 {
         nanoseconds(self.now())
     }
 
     /// Whether periodic work that last ran at `last_ms` is due again. It also is if the clock has been set back to
     /// before that time, because the work would otherwise stop until the clock has caught up.
-    pub fn is_due(self, last_ms: i64, interval: Duration) -> bool {
+    pub(crate) fn is_due(self, last_ms: i64, interval: Duration) -> bool {
         match u64::try_from(self.now_ms().saturating_sub(last_ms)) {
             Ok(elapsed_ms) => Duration::from_millis(elapsed_ms) >= interval,
             Err(_) => true,

@@ -23,7 +23,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// What has changed.
 #[derive(Clone, Copy)]
-pub enum Topic {
+pub(crate) enum Topic {
     Rights,
     Log,
     /// A job has become ready, has ended, or has been cancelled.
@@ -31,7 +31,7 @@ pub enum Topic {
 }
 
 /// Counts the changes that this node has heard of.
-pub struct EventBus {
+pub(crate) struct EventBus {
     host: Arc<dyn Host>,
     counts: Arc<Counts>,
     is_running: AtomicBool,
@@ -66,30 +66,30 @@ impl Counts {
 }
 
 impl EventBus {
-    pub const NAME: &str = "event-bus";
+    pub(crate) const NAME: &str = "event-bus";
 
-    pub fn new(host: Arc<dyn Host>) -> EventBus {
+    pub(crate) fn new(host: Arc<dyn Host>) -> EventBus {
         EventBus { host, counts: Arc::default(), is_running: AtomicBool::new(false), worker: Mutex::default() }
     }
 
     /// A number that grows with each change that this node makes or hears of.
-    pub fn count(&self, topic: Topic) -> u64 {
+    pub(crate) fn count(&self, topic: Topic) -> u64 {
         self.counts.of(topic).load(Ordering::SeqCst)
     }
 
     /// Waits up to `timeout` for the count to differ from `seen`.
-    pub fn wait(&self, topic: Topic, seen: u64, timeout: Duration) {
+    pub(crate) fn wait(&self, topic: Topic, seen: u64, timeout: Duration) {
         let (deadline, mut waiting) = (Instant::now() + timeout, self.counts.waiting.lock());
         while self.count(topic) == seen && !self.counts.changed.wait_until(&mut waiting, deadline).timed_out() {}
     }
 
     /// Wakes those who wait on this node.
-    pub fn wake(&self, topic: Topic) {
+    pub(crate) fn wake(&self, topic: Topic) {
         self.counts.raise(topic);
     }
 
     /// Announces a change that has been committed.
-    pub fn signal(&self, topic: Topic) {
+    pub(crate) fn signal(&self, topic: Topic) {
         self.counts.raise(topic);
         if self.is_running.load(Ordering::Relaxed)
             && let Err(error) = self.host.cache().publish(CHANNEL, Bytes::from(vec![topic as u8]))

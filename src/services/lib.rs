@@ -1,5 +1,6 @@
 //! Services: optional components that are loaded and unloaded while a volume is open. They depend only on the kernel
 //! crate, never on a particular driver or kind of zone. docs/internals/services.md explains the built-in ones.
+#![cfg_attr(not(feature = "builtin"), allow(dead_code, reason = "the optional features use more of the crate"))]
 
 mod grant_keeper;
 mod merge_guard;
@@ -9,8 +10,7 @@ mod stack;
 mod undo_types;
 mod usage_log;
 
-pub use grant_keeper::ZoneOrigin;
-pub use grant_keeper::{GrantKeeper, Replacement};
+pub use grant_keeper::{GrantKeeper, Replacement, ZoneOrigin};
 pub use merge_guard::{Approval, ChangedPath, MergeGuard, PendingMerge};
 pub use raw_path::RawPath;
 pub use registry::{Context, Metric, Service, ServiceRegistry, Trouble, TroubleKind};
@@ -100,7 +100,7 @@ pub use {
     auth::{Credential, Login, is_branch_token},
     error::{Error, Result},
     event_log::closes::WriterProbe,
-    front_end::{DelegatedRights, UndoExtent, WorkspaceCloser, WorkspaceSource, WorkspaceView, WriteRights},
+    front_end::{DelegatedRights, UndoExtent, WorkspaceSource, WorkspaceView, WriteRights},
     hooks::Restored,
     host::{Host, Merged, MountMap, OpenedBranch, PatchRequest, RunUndoRequest, Undone},
     manager::Services,

@@ -17,7 +17,7 @@ const MAX_BRACES: usize = 32;
 
 /// Matches the paths that its glob matches, and everything below them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PathPattern {
+pub(crate) struct PathPattern {
     /// The innermost zone that holds all matches.
     pub zone: [u8; 16],
     /// The part before the first wildcard, from the zone's root.
@@ -28,17 +28,17 @@ pub struct PathPattern {
 
 /// A [`PathPattern`] on this node.
 #[derive(Clone)]
-pub struct PathMatcher {
+pub(crate) struct PathMatcher {
     /// The part before the first wildcard, from the volume's root. It need not exist.
     pub base: PathBuf,
     glob: Option<GlobMatcher>,
 }
 
 /// Many [`PathMatcher`]s, by base. A base without a set matches everything below it.
-pub struct PathSet(HashMap<OsString, Option<GlobSet>>);
+pub(crate) struct PathSet(HashMap<OsString, Option<GlobSet>>);
 
 impl PathSet {
-    pub fn new<'a>(matchers: impl Iterator<Item = &'a PathMatcher>) -> PathSet {
+    pub(crate) fn new<'a>(matchers: impl Iterator<Item = &'a PathMatcher>) -> PathSet {
         let mut bases = HashMap::<_, Vec<_>>::new();
         for matcher in matchers {
             let base = if matcher.base.parent().is_some() { matcher.base.as_os_str() } else { OsStr::new("") };
@@ -50,7 +50,7 @@ impl PathSet {
     }
 
     /// False only if none of them matches a path from the volume's root.
-    pub fn may_match(&self, path: &Path) -> bool {
+    pub(crate) fn may_match(&self, path: &Path) -> bool {
         let path = path.as_os_str().as_bytes();
         let ends = || (0..=path.len()).filter(|at| path.get(*at).is_none_or(|byte| *byte == b'/'));
         let part = |start, end| OsStr::from_bytes(path.get(start..end).unwrap_or_default());
@@ -63,7 +63,7 @@ impl PathSet {
 
 impl PathPattern {
     /// Parses an absolute pattern below one of the caller's mount points.
-    pub fn new(text: &str, tree: &Tree, mounts: &MountMap) -> Result<PathPattern> {
+    pub(crate) fn new(text: &str, tree: &Tree, mounts: &MountMap) -> Result<PathPattern> {
         if text.len() > MAX_BYTES || text.contains('\0') {
             return Err(invalid!("a pattern has at most {MAX_BYTES} bytes, and no NUL"));
         }
@@ -80,14 +80,14 @@ impl PathPattern {
     }
 
     /// Returns `None` if this node does not show the pattern's zone.
-    pub fn matcher(&self, tree: &Tree) -> Result<Option<PathMatcher>> {
+    pub(crate) fn matcher(&self, tree: &Tree) -> Result<Option<PathMatcher>> {
         let Some(site) = tree.zone_sites()?.into_values().find(|site| site.id == self.zone) else { return Ok(None) };
         Ok(Some(PathMatcher { base: join(&site.path, self.base.as_bytes()), glob: self.compile()? }))
     }
 
     /// The pattern as the caller would write it.
-    pub fn show(&self, tree: &Tree, mounts: &MountMap) -> Result<String> {
-        let elsewhere = || format!("{}/{}", crate::util::hex(&self.zone), self.base).into();
+    pub(crate) fn show(&self, tree: &Tree, mounts: &MountMap) -> Result<String> {
+        let elsewhere = || format!("{}/{}", crate::util::hex(self.zone), self.base).into();
         let base = self.matcher(tree)?.map_or_else(elsewhere, |matcher| mounts.show(&matcher.base).0);
         Ok(join(&base, self.glob.as_bytes()).display().to_string())
     }
@@ -105,7 +105,7 @@ impl PathPattern {
 
 impl PathMatcher {
     /// Whether a path from the volume's root, or a directory above it, matches.
-    pub fn matches(&self, path: &Path) -> bool {
+    pub(crate) fn matches(&self, path: &Path) -> bool {
         path.strip_prefix(&self.base).is_ok_and(|rest| {
             let mut above = rest.ancestors().filter(|path| !path.as_os_str().is_empty());
             self.glob.as_ref().is_none_or(|glob| above.any(|path| glob.is_match(path)))
@@ -113,7 +113,7 @@ impl PathMatcher {
     }
 
     /// Whether a directory may have matches below it.
-    pub fn may_match_below(&self, dir: &Path) -> bool {
+    pub(crate) fn may_match_below(&self, dir: &Path) -> bool {
         self.base.starts_with(dir) || dir.starts_with(&self.base)
     }
 }

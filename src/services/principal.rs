@@ -35,7 +35,7 @@ impl Caller {
 
 /// Somebody who can have rights.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Principal {
+pub(crate) enum Principal {
     Owner,
     User(String),
     Agent(String),
@@ -43,7 +43,7 @@ pub enum Principal {
 
 impl Principal {
     /// Parses what `Display` writes.
-    pub fn parse(text: &str) -> Result<Principal> {
+    pub(crate) fn parse(text: &str) -> Result<Principal> {
         match text.split_once(':') {
             None if text == "owner" => Ok(Principal::Owner),
             Some(("user", name)) => Ok(Principal::User(checked_name("user", name)?.to_owned())),
@@ -64,7 +64,7 @@ impl fmt::Display for Principal {
 }
 
 /// Returns a name of the given kind, without the optional prefix `KIND:`.
-pub fn checked_name<'a>(kind: &str, text: &'a str) -> Result<&'a str> {
+pub(crate) fn checked_name<'a>(kind: &str, text: &'a str) -> Result<&'a str> {
     let name = text.strip_prefix(kind).and_then(|rest| rest.strip_prefix(':')).unwrap_or(text);
     let is_valid = name.len() <= MAX_NAME_BYTES
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())

@@ -144,7 +144,7 @@ impl ServiceRegistry {
         }
     }
 
-    /// Makes a service available to [`ServiceRegistry::load_named`]. Fails with [`Error::Exists`] if its name is taken,
+    /// Makes a service available to `ServiceRegistry::load_named`. Fails with [`Error::Exists`] if its name is taken,
     /// and with [`Error::NotFound`] unless those that it needs have been offered, which rules out cycles.
     pub fn offer(&self, service: Arc<dyn Service>) -> Result<()> {
         let mut offered = self.offered.lock();
@@ -157,7 +157,7 @@ impl ServiceRegistry {
     }
 
     /// Loads an offered service and those that it needs. Returns the names of those that were not loaded before.
-    pub fn load_named(&self, name: &str) -> Result<Vec<String>> {
+    pub(crate) fn load_named(&self, name: &str) -> Result<Vec<String>> {
         if self.get(name).is_some() {
             return Ok(Vec::new());
         }
@@ -171,17 +171,17 @@ impl ServiceRegistry {
     }
 
     /// Returns a loaded service.
-    pub fn get(&self, name: &str) -> Option<Arc<dyn Service>> {
+    pub(crate) fn get(&self, name: &str) -> Option<Arc<dyn Service>> {
         find(&self.loaded.lock(), name)
     }
 
     /// Returns a reference that is alive until the service is unloaded, and stays dead if it is loaded again.
-    pub fn watch(&self, name: &str) -> Weak<()> {
+    pub(crate) fn watch(&self, name: &str) -> Weak<()> {
         self.lives.lock().get(name).map_or_else(Weak::new, Arc::downgrade)
     }
 
     /// The loaded services, in the order of loading.
-    pub fn loaded(&self) -> Vec<Arc<dyn Service>> {
+    pub(crate) fn loaded(&self) -> Vec<Arc<dyn Service>> {
         self.loaded.lock().clone()
     }
 
@@ -206,7 +206,7 @@ impl ServiceRegistry {
     }
 
     /// Stops a service and unregisters it, after those that need it. Fails with [`Error::NotFound`] if it is not loaded.
-    pub fn unload(&self, name: &str) -> Result<()> {
+    pub(crate) fn unload(&self, name: &str) -> Result<()> {
         let (_changing, loaded) = (self.changing.lock(), self.loaded());
         let mut doomed = vec![find(&loaded, name).ok_or(Error::NotFound)?];
         for service in loaded.iter() {

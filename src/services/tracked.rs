@@ -88,12 +88,12 @@ pub(crate) struct LinkedRepository {
 
 impl LinkedRepository {
     /// Translates a path of the view.
-    pub fn host_path(&self, path: &Path) -> Option<PathBuf> {
+    pub(crate) fn host_path(&self, path: &Path) -> Option<PathBuf> {
         Some(self.on_host.iter().chain(path.strip_prefix(&self.in_view).ok()?).collect())
     }
 
     /// Translates a path of the host. The tracked directory may lie in the git directory, and keeps its path.
-    pub fn view_path(&self, path: &Path) -> Option<PathBuf> {
+    pub(crate) fn view_path(&self, path: &Path) -> Option<PathBuf> {
         if path.starts_with(&self.tracked_dir) {
             return None;
         }

@@ -23,22 +23,22 @@ use crate::tracked::{LinkedRepository, Tracked};
 use crate::util::hex;
 
 /// The deepest directory that a view shows. A path of 4,096 bytes cannot lead deeper.
-pub const MAX_DEPTH: usize = 2048;
+pub(crate) const MAX_DEPTH: usize = 2048;
 /// How many events of a zone may wait for the record store, unless that has been configured.
-pub const DEFAULT_SPOOL_EVENTS: u64 = 250_000;
+pub(crate) const DEFAULT_SPOOL_EVENTS: u64 = 250_000;
 
 /// Stands for the zone in the keys of a tracked directory's files, which hold only for one run.
 const TRACKED_ZONE: [u8; 16] = *b"tracked director";
 
 /// Identifies a file on every node and across renames. A file has the same key in a branch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct FileKey {
+pub(crate) struct FileKey {
     pub zone: [u8; 16],
     pub ino: u64,
 }
 
 impl FileKey {
-    pub fn parse(text: &str) -> Option<FileKey> {
+    pub(crate) fn parse(text: &str) -> Option<FileKey> {
         let (zone, ino) = text.split_once('-')?;
         Some(FileKey { zone: u128::from_str_radix(zone, 16).ok()?.to_be_bytes(), ino: ino.parse().ok()? })
     }
@@ -46,19 +46,19 @@ impl FileKey {
 
 impl fmt::Display for FileKey {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}-{}", hex(&self.zone), self.ino)
+        write!(out, "{}-{}", hex(self.zone), self.ino)
     }
 }
 
 /// A name of a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Link {
+pub(crate) struct Link {
     pub dir: FileId,
     pub name: Bytes,
 }
 
 /// Where the volume shows a zone. Of several mount points, only the first counts, so that each directory has one path.
-pub struct ZoneSite {
+pub(crate) struct ZoneSite {
     pub id: [u8; 16],
     pub mount_point: FileId,
     pub path: PathBuf,
@@ -66,7 +66,7 @@ pub struct ZoneSite {
 
 /// The volume with its zones, but without snapshots and attached buckets.
 #[derive(Clone)]
-pub struct Tree {
+pub(crate) struct Tree {
     host: Arc<dyn Host>,
     /// A directory, and the top of the branch that is shown in its place.
     graft: Option<(FileId, FileId)>,
@@ -76,16 +76,16 @@ pub struct Tree {
 }
 
 impl Tree {
-    pub fn new(host: Arc<dyn Host>) -> Tree {
+    pub(crate) fn new(host: Arc<dyn Host>) -> Tree {
         Tree { host, graft: None, mount_points: Arc::default(), tracked: None }
     }
 
     /// Returns this tree with a directory of the host in it.
-    pub fn with_tracked(self, tracked: Option<Tracked>) -> Tree {
+    pub(crate) fn with_tracked(self, tracked: Option<Tracked>) -> Tree {
         Tree { tracked, ..self }
     }
 
-    pub fn tracked(&self) -> Option<&Tracked> {
+    pub(crate) fn tracked(&self) -> Option<&Tracked> {
         self.tracked.as_ref()
     }
 
@@ -104,33 +104,33 @@ impl Tree {
     }
 
     /// The tracked directory, if `file` is in it.
-    pub fn tracking(&self, file: FileId) -> Option<&Tracked> {
+    pub(crate) fn tracking(&self, file: FileId) -> Option<&Tracked> {
         self.tracked.as_ref().filter(|tracked| tracked.has(file))
     }
 
     /// Whether a file is in an attached bucket, which has neither keys nor an index of names.
-    pub fn is_in_bucket(&self, file: FileId) -> bool {
+    pub(crate) fn is_in_bucket(&self, file: FileId) -> bool {
         is_attached(file) && self.tracking(file).is_none()
     }
 
     /// A file's inode as it was last seen.
-    pub fn peek(&self, file: FileId) -> Option<Inode> {
+    pub(crate) fn peek(&self, file: FileId) -> Option<Inode> {
         self.tracking(file).map_or_else(|| self.fs().peek(file), |tracked| tracked.peek(file))
     }
 
     /// A number that changes whenever the path of a directory in a zone may have.
-    pub fn layout(&self, zone: ZoneIndex) -> Result<u64> {
+    pub(crate) fn layout(&self, zone: ZoneIndex) -> Result<u64> {
         let tracked = self.tracking(FileId::new(zone, Ino::ROOT));
         tracked.map_or_else(|| Ok(self.journal(zone)?.layout), |tracked| Ok(tracked.layout()))
     }
 
     /// Returns this tree with a branch in place of the directory `home`.
-    pub fn with_branch(&self, home: FileId, root: FileId) -> Tree {
+    pub(crate) fn with_branch(&self, home: FileId, root: FileId) -> Tree {
         Tree { host: self.host.clone(), graft: Some((home, root)), mount_points: Arc::default(), tracked: None }
     }
 
     /// Makes the zones and buckets that are below the branch's directory now appear in the branch too.
-    pub fn with_mount_points(self) -> Result<Tree> {
+    pub(crate) fn with_mount_points(self) -> Result<Tree> {
         let Some((home, _)) = self.graft else { return Ok(self) };
         let mut covered = self.host.covered(home.zone());
         covered.extend(self.fs().zone_mounts(home.zone())?.iter().map(|mount| mount.node));
@@ -143,7 +143,7 @@ impl Tree {
     }
 
     /// Returns the live mount point that a directory of the branch stands for, if any.
-    pub fn live_mount_point(&self, dir: FileId) -> Option<FileId> {
+    pub(crate) fn live_mount_point(&self, dir: FileId) -> Option<FileId> {
         let (home, _) = self.graft.filter(|(_, root)| root.zone() == dir.zone())?;
         Some(FileId::new(home.zone(), dir.ino())).filter(|live| self.mount_points.contains(live))
     }
@@ -157,38 +157,38 @@ impl Tree {
         Ok(self.zone_sites()?.get(&zone).map(|site| in_tree(site.mount_point)))
     }
 
-    pub fn fs(&self) -> &NexusFs {
+    pub(crate) fn fs(&self) -> &NexusFs {
         self.host.fs()
     }
 
-    pub fn clock(&self) -> WallClock<'_> {
+    pub(crate) fn clock(&self) -> WallClock<'_> {
         WallClock(self.host.clock())
     }
 
     /// Returns whether the record store may have anything.
-    pub fn has_records(&self) -> bool {
+    pub(crate) fn has_records(&self) -> bool {
         self.host.has_records()
     }
 
-    pub fn zone(&self, index: ZoneIndex) -> Result<Arc<dyn Zone>> {
+    pub(crate) fn zone(&self, index: ZoneIndex) -> Result<Arc<dyn Zone>> {
         Ok(self.fs().router().zone(index)?)
     }
 
-    pub fn branch(&self) -> Option<ZoneIndex> {
+    pub(crate) fn branch(&self) -> Option<ZoneIndex> {
         self.graft.map(|(_, root)| root.zone())
     }
 
     /// Returns the file that the tree shows in place of `file`.
-    pub fn shown(&self, file: FileId) -> FileId {
+    pub(crate) fn shown(&self, file: FileId) -> FileId {
         let graft = self.graft.or(self.tracked.as_ref().map(|tracked| (tracked.site, tracked.root)));
         graft.filter(|(home, _)| *home == file).map_or(file, |(_, root)| root)
     }
 
-    pub fn root(&self) -> FileId {
+    pub(crate) fn root(&self) -> FileId {
         self.shown(FileId::ROOT)
     }
 
-    pub fn key(&self, file: FileId) -> Result<FileKey> {
+    pub(crate) fn key(&self, file: FileId) -> Result<FileKey> {
         match self.tracking(file) {
             Some(tracked) if file == tracked.root => self.key(tracked.site),
             Some(tracked) => Ok(FileKey { zone: TRACKED_ZONE, ino: tracked.original_id(file).ino().0 }),
@@ -196,12 +196,12 @@ impl Tree {
         }
     }
 
-    pub fn zone_index(&self, id: &[u8; 16]) -> Option<ZoneIndex> {
+    pub(crate) fn zone_index(&self, id: &[u8; 16]) -> Option<ZoneIndex> {
         self.fs().router().zones().into_iter().find(|(_, zone)| zone.info().id == *id).map(|(index, _)| index)
     }
 
     /// Returns the ids that a file may have in this tree. It need not exist.
-    pub fn candidates(&self, key: &FileKey) -> Vec<FileId> {
+    pub(crate) fn candidates(&self, key: &FileKey) -> Vec<FileId> {
         let live = self.zone_index(&key.zone);
         if let Some(tracked) = &self.tracked {
             let zone = if key.zone == TRACKED_ZONE { Some(tracked.root.zone()) } else { live };
@@ -212,7 +212,7 @@ impl Tree {
     }
 
     /// Returns the state of a zone's journal. It starts the journal if necessary, since that also keeps the name index.
-    pub fn journal(&self, index: ZoneIndex) -> Result<JournalState> {
+    pub(crate) fn journal(&self, index: ZoneIndex) -> Result<JournalState> {
         let zone = self.zone(index)?;
         let (is_on, state) =
             read(&*zone, |state| Ok((head(state)?.is_some_and(|head| head.has_journal), journal_state(state)?)))?;
@@ -228,7 +228,7 @@ impl Tree {
     }
 
     /// Returns the names of a file, or only one. The root has none, and so has whatever is outside the tree.
-    pub fn links(&self, file: FileId, all: bool) -> Result<Vec<Link>> {
+    pub(crate) fn links(&self, file: FileId, all: bool) -> Result<Vec<Link>> {
         match self.tracking(file) {
             Some(tracked) if file == tracked.root => return self.links(tracked.site, all),
             Some(tracked) => {
@@ -270,7 +270,7 @@ impl Tree {
 
     /// Returns the zones whose layout decides the name of a directory and of those in it. Fails for a snapshot, and for a
     /// branch that the tree does not show.
-    pub fn naming_zones(&self, dir: FileId) -> Result<Vec<ZoneIndex>> {
+    pub(crate) fn naming_zones(&self, dir: FileId) -> Result<Vec<ZoneIndex>> {
         match self.graft {
             _ if is_attached(dir) => Ok(Vec::from_iter(self.tracking(dir).map(|_| dir.zone()))),
             Some((home, root)) if dir == root => Ok([self.naming_zones(home)?, vec![dir.zone()]].concat()),
@@ -286,7 +286,7 @@ impl Tree {
     }
 
     /// Returns where each zone is mounted.
-    pub fn zone_sites(&self) -> Result<BTreeMap<ZoneIndex, ZoneSite>> {
+    pub(crate) fn zone_sites(&self) -> Result<BTreeMap<ZoneIndex, ZoneSite>> {
         let root = ZoneSite { id: self.key(FileId::ROOT)?.zone, mount_point: FileId::ROOT, path: "/".into() };
         let (mut pending, mut sites) =
             (vec![(ZoneIndex(0), root.path.clone())], BTreeMap::from([(ZoneIndex(0), root)]));
@@ -305,7 +305,7 @@ impl Tree {
     }
 
     /// Looks up a name, and crosses into the zone or branch that is shown there.
-    pub fn child(&self, dir: FileId, name: &[u8]) -> Result<Attr> {
+    pub(crate) fn child(&self, dir: FileId, name: &[u8]) -> Result<Attr> {
         if let Some(tracked) = self.tracking(dir) {
             return Ok(tracked.lookup(dir, name)?);
         }
@@ -329,7 +329,7 @@ impl Tree {
     }
 
     /// Whether a directory has an entry, as far as this node knows.
-    pub fn has_entry(&self, dir: FileId, name: &[u8]) -> Result<bool> {
+    pub(crate) fn has_entry(&self, dir: FileId, name: &[u8]) -> Result<bool> {
         if let Some(tracked) = self.tracking(dir) {
             return Ok(tracked.has_entry(dir, name));
         }
@@ -337,7 +337,7 @@ impl Tree {
     }
 
     /// Whether a file has this name and no other, as far as this node knows.
-    pub fn is_only_name(&self, file: FileId, dir: FileId, name: &[u8]) -> bool {
+    pub(crate) fn is_only_name(&self, file: FileId, dir: FileId, name: &[u8]) -> bool {
         if let Some(tracked) = self.tracking(file) {
             return tracked.is_only_name(file, dir, name);
         }
@@ -347,12 +347,12 @@ impl Tree {
     }
 
     /// Resolves a path from the volume's root. Symbolic links are not followed.
-    pub fn resolve(&self, path: &Path) -> Result<Attr> {
+    pub(crate) fn resolve(&self, path: &Path) -> Result<Attr> {
         names(path).try_fold(self.fs().getattr(self.root())?, |dir, name| self.child(dir.node, name))
     }
 
     /// Returns a file and the directories above it, each with its name, up to but without the root.
-    pub fn ancestry(&self, mut file: FileId) -> Result<Vec<(FileId, Bytes)>> {
+    fn ancestry(&self, mut file: FileId) -> Result<Vec<(FileId, Bytes)>> {
         let mut found = Vec::new();
         while file != self.root() {
             let link =
@@ -364,7 +364,7 @@ impl Tree {
     }
 
     /// Returns one path of a file, from the volume's root.
-    pub fn path(&self, file: FileId) -> Result<PathBuf> {
+    pub(crate) fn path(&self, file: FileId) -> Result<PathBuf> {
         Ok(self.ancestry(file)?.iter().rev().fold("/".into(), |path: PathBuf, (_, name)| join(&path, name)))
     }
 }

@@ -27,7 +27,7 @@ impl UsageLog {
     }
 
     /// Checks every `interval`, and reports to `sink`.
-    pub fn with_sink(interval: Duration, sink: Sink) -> UsageLog {
+    fn with_sink(interval: Duration, sink: Sink) -> UsageLog {
         UsageLog { interval, sink, running: Mutex::new(None) }
     }
 }

@@ -15,11 +15,11 @@ use rustix::fs::{SeekFrom, seek};
 use crate::volume::data_dir::Layout;
 
 /// The inode number of content that only snapshots and branches have.
-pub const HISTORY: Ino = Ino(0);
+pub(super) const HISTORY: Ino = Ino(0);
 
 /// The files with content in the known damage of some blobs.
 #[derive(Default)]
-pub struct AffectedFiles {
+pub(crate) struct AffectedFiles {
     pub all: BTreeSet<Ino>,
     /// Those that need bytes which the cache lacks too.
     pub uncached: BTreeSet<Ino>,
@@ -27,7 +27,12 @@ pub struct AffectedFiles {
 
 impl AffectedFiles {
     /// Looks at the cache's files, since a volume that is checked or repaired opens no cache.
-    pub fn find(zone: &dyn Zone, content: &SegmentStore, layout: &Layout, blobs: &[BlobId]) -> Result<AffectedFiles> {
+    pub(super) fn find(
+        zone: &dyn Zone,
+        content: &SegmentStore,
+        layout: &Layout,
+        blobs: &[BlobId],
+    ) -> Result<AffectedFiles> {
         let mut files = AffectedFiles::default();
         for blob in blobs {
             let cached = File::open(layout.cache_of(blob.store()).join(format!("{:016x}", blob.0)));
@@ -46,7 +51,7 @@ impl AffectedFiles {
 }
 
 /// Names files by their paths, as far as those are found before `deadline`.
-pub fn names(zone: &dyn Zone, files: &BTreeSet<Ino>, deadline: Option<Instant>) -> Result<Vec<String>> {
+pub(super) fn names(zone: &dyn Zone, files: &BTreeSet<Ino>, deadline: Option<Instant>) -> Result<Vec<String>> {
     let mut names: Vec<_> = paths_until(zone, files, deadline)?.into_iter().map(|(_, path)| path).collect();
     if files.contains(&HISTORY) {
         names.push("files in snapshots or branches".to_owned());
@@ -55,7 +60,7 @@ pub fn names(zone: &dyn Zone, files: &BTreeSet<Ino>, deadline: Option<Instant>) 
 }
 
 /// Returns all paths of these files from their zone's root, sorted and printable.
-pub fn paths_of(zone: &dyn Zone, files: &BTreeSet<Ino>) -> Result<Vec<(Ino, String)>> {
+pub(crate) fn paths_of(zone: &dyn Zone, files: &BTreeSet<Ino>) -> Result<Vec<(Ino, String)>> {
     paths_until(zone, files, None)
 }
 

@@ -6,14 +6,14 @@ use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::{Error, Result};
 
 /// Writes a file atomically and durably.
-pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
+pub(super) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
     let written = AtomicFile::new(path).write(bytes, SyncScope::Full);
     written.map(drop).map_err(|error| Error::from_io(format!("write {}", path.display()), &error))
 }
 
 /// Durably creates a directory with mode 0700, unless it exists.
 #[cfg(any(feature = "cloud", feature = "services"))]
-pub fn create_private_dir(path: &Path) -> std::io::Result<()> {
+pub(super) fn create_private_dir(path: &Path) -> std::io::Result<()> {
     use std::fs::{self, File};
     use std::os::unix::fs::DirBuilderExt;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;

@@ -72,7 +72,7 @@ pub(super) struct BackupView {
 }
 
 impl BackupView {
-    pub fn open(data: &Path, content: Arc<SegmentStore>, repository: BackupRepository) -> Result<BackupView> {
+    pub(super) fn open(data: &Path, content: Arc<SegmentStore>, repository: BackupRepository) -> Result<BackupView> {
         let record = state_file::read(&Layout::of(data).view(), |bytes| decode("view of a backup", bytes));
         Ok(BackupView {
             record: record.map_err(|error| Error::from_io("open a backup", &error))?.ok_or(Error::NotFound)?,
@@ -86,7 +86,7 @@ impl BackupView {
     }
 
     /// Adds the zones of a volume's backup to the file system.
-    pub fn attach_zones(self: &Arc<Self>, fs: &NexusFs) -> Result<()> {
+    pub(super) fn attach_zones(self: &Arc<Self>, fs: &NexusFs) -> Result<()> {
         for path in &self.record.zones {
             let options = RedbOptions { cache_bytes: ZONE_CACHE_BYTES, ..RedbOptions::default() };
             let metastore = Arc::new(RedbMetastore::open(Arc::new(RealDisk::new()), path, options)?);
@@ -96,7 +96,7 @@ impl BackupView {
         Ok(())
     }
 
-    pub fn conditions(&self) -> Vec<Condition> {
+    pub(super) fn conditions(&self) -> Vec<Condition> {
         let problem = if self.has_expired.load(Ordering::Relaxed) {
             "this backup has expired since it was mounted, so reads can fail: unmount it, and mount a newer one"
         } else if self.diagnosed.lock().is_some() {
@@ -110,7 +110,7 @@ impl BackupView {
     }
 
     /// Finds the files whose objects the stores lack. A `deep` check reads all content.
-    pub fn check(&self, engine: &Engine, deep: bool) -> Result<CheckReport> {
+    pub(super) fn check(&self, engine: &Engine, deep: bool) -> Result<CheckReport> {
         let stored = self.content.stored_blobs()?;
         let places = mount_points(engine)?;
         let mut findings = Vec::new();

@@ -59,7 +59,7 @@ impl CacheManager {
 
     /// Seals a batch of open segments, which uploads them if their store is remote. Call it with no `mark` first, then
     /// with the returned one until no bytes are left. The last step also syncs and backs up the metadata.
-    pub fn flush(&self, mark: Option<u64>) -> Result<Flushed> {
+    pub(super) fn flush(&self, mark: Option<u64>) -> Result<Flushed> {
         let engine = &self.engine;
         if mark.is_none() {
             // Before the mark is set, since repairs write new content. The backup would otherwise refer to the damage.

@@ -10,7 +10,7 @@ use super::engine::Engine;
 use crate::config::ByteSize;
 
 /// The maximum number of findings that a check lists individually.
-pub const MAX_FINDINGS: usize = 10_000;
+pub(super) const MAX_FINDINGS: usize = 10_000;
 
 /// The result of a check.
 #[derive(Clone, Debug, Default)]
@@ -32,12 +32,12 @@ pub(super) struct Checker {
 }
 
 impl Checker {
-    pub fn new(deep: bool) -> Checker {
+    pub(super) fn new(deep: bool) -> Checker {
         Checker { deep, findings: Vec::new(), omitted: 0, checked: Vec::new() }
     }
 
     /// Checks the root zone and its content.
-    pub fn check_root(&mut self, engine: &Engine) -> nexus_kernel::Result<()> {
+    pub(super) fn check_root(&mut self, engine: &Engine) -> nexus_kernel::Result<()> {
         let has_zones = has_zones(engine.path());
         let keeps_backups = engine.dir.format().allows_earlier_backups();
         let summary = nexus_content::check(&*engine.root, &engine.content, self.deep, &mut |finding| {
@@ -55,7 +55,7 @@ impl Checker {
     }
 
     /// Checks what the remote backups depend on. Only a `deep` check reads the chains of the earlier ones.
-    pub fn check_backups(&mut self, backups: &Backups, deep: bool) -> nexus_kernel::Result<()> {
+    pub(super) fn check_backups(&mut self, backups: &Backups, deep: bool) -> nexus_kernel::Result<()> {
         backups.check(if deep { Depth::AllChains } else { Depth::NewestChain })?;
         if let Some(loss) = backups.newest_loss() {
             self.add_damage(&loss);
@@ -85,7 +85,7 @@ impl Checker {
     }
 
     /// Records a finding. `prefix` names its zone.
-    pub fn add(&mut self, prefix: &str, finding: &Finding) {
+    pub(super) fn add(&mut self, prefix: &str, finding: &Finding) {
         if self.findings.len() < MAX_FINDINGS {
             let severity = if finding.severity == Severity::Damage { "damage" } else { "note" };
             self.findings.push(format!("{severity}: {prefix}{}", finding.text));
@@ -95,21 +95,21 @@ impl Checker {
     }
 
     /// Records damage that is listed even beyond [`MAX_FINDINGS`].
-    pub fn add_damage(&mut self, problem: &str) {
+    pub(super) fn add_damage(&mut self, problem: &str) {
         self.findings.push(format!("damage: {problem}"));
     }
 
     /// Records something that does not affect the current files.
-    pub fn add_note(&mut self, note: &str) {
+    pub(super) fn add_note(&mut self, note: &str) {
         self.findings.push(format!("note: {note}"));
     }
 
     /// Adds to the summary of what was checked.
-    pub fn add_checked(&mut self, summary: String) {
+    pub(super) fn add_checked(&mut self, summary: String) {
         self.checked.push(summary);
     }
 
-    pub fn into_report(mut self) -> CheckReport {
+    pub(super) fn into_report(mut self) -> CheckReport {
         if self.omitted > 0 {
             self.add_damage(&format!("{} more findings", self.omitted));
         }

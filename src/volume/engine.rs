@@ -33,52 +33,52 @@ pub(super) struct Engine {
 
 impl Engine {
     /// The path of the data directory.
-    pub fn path(&self) -> &Path {
+    pub(super) fn path(&self) -> &Path {
         self.dir.path()
     }
 
     /// This node's writer id, which is part of the id of every blob that it writes.
-    pub fn writer(&self) -> u32 {
+    pub(super) fn writer(&self) -> u32 {
         self.dir.identity().writer
     }
 
     /// Makes all changes to the root zone durable.
-    pub fn sync(&self) -> Result<()> {
+    pub(super) fn sync(&self) -> Result<()> {
         self.root.sync().map_err(|error| self.error("sync", error))
     }
 
     /// Flushes the root zone's changes to the metastore.
-    pub fn checkpoint(&self) -> Result<()> {
+    pub(super) fn checkpoint(&self) -> Result<()> {
         self.root.checkpoint().map_err(|error| self.error("checkpoint", error))
     }
 
     /// Fails if the volume is mounted read-only.
-    pub fn check_writable(&self) -> Result<()> {
+    pub(super) fn check_writable(&self) -> Result<()> {
         if self.fs.is_read_only() { Err(Error::ReadOnly(self.path().to_owned())) } else { Ok(()) }
     }
 
     /// A reclaimer for one task, independent of the background one.
-    pub fn reclaimer(&self, config: ReclaimConfig) -> Reclaimer {
+    pub(super) fn reclaimer(&self, config: ReclaimConfig) -> Reclaimer {
         Reclaimer::new(self.content.clone(), self.zones.clone(), self.clock.clone(), config)
     }
 
     /// A reclaimer that can also read other members' content, in order to rewrite it into this node's blobs.
-    pub fn rewriter(&self) -> Reclaimer {
+    pub(super) fn rewriter(&self) -> Reclaimer {
         self.reclaimer(ReclaimConfig::default()).with_source(self.all_content.clone())
     }
 
     /// The known damage to this node's blobs, and its repair.
-    pub fn integrity(&self) -> Integrity {
+    pub(super) fn integrity(&self) -> Integrity {
         Integrity::new(self.content.clone(), self.zones.clone())
     }
 
     /// What snapshots and branches are kept in.
-    pub fn history_parts(self: &Arc<Engine>) -> EngineParts {
+    pub(super) fn history_parts(self: &Arc<Engine>) -> EngineParts {
         EngineParts { fs: self.fs.clone(), root: self.root.clone(), content: self.content.clone(), dir: self.clone() }
     }
 
     /// Wraps a kernel error. `action` is followed by the path of the data directory in the message.
-    pub fn error(&self, action: &str, error: nexus_kernel::Error) -> Error {
+    pub(super) fn error(&self, action: &str, error: nexus_kernel::Error) -> Error {
         Error::kernel(self.path(), format!("{action} {}", self.path().display()), error)
     }
 }

@@ -61,7 +61,7 @@ impl GarbageCollector {
 
     /// Frees all unreferenced content now, without a grace period, and drops the earlier backups unless a time to
     /// keep them is set. Returns the size of the blobs that were deleted.
-    pub fn reclaim(&self) -> Result<u64> {
+    pub(super) fn reclaim(&self) -> Result<u64> {
         // This disk comes first, since a zone's store may be down.
         let own = self.reclaim_own_with(Expiry::All)?;
         let in_zone_stores =

@@ -182,7 +182,6 @@ pub enum Severity {
 
 /// One thing that is wrong with a volume, or with one of its stores, zones or zone members.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Condition {
     /// What it is about.
     pub kind: ConditionKind,
@@ -248,7 +247,7 @@ impl Condition {
     }
 
     /// Names the zone member that it concerns.
-    pub fn of_member(self, name: &str, id: impl fmt::Display) -> Condition {
+    pub(super) fn of_member(self, name: &str, id: impl fmt::Display) -> Condition {
         Condition { member: Some(name.to_owned()), member_id: Some(id.to_string()), ..self }
     }
 

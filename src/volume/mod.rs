@@ -184,12 +184,12 @@ impl Volume {
         self.engine.checkpoint()
     }
 
-    /// Uploads a batch of the content that is only on this disk; see [`CacheManager::flush`].
+    /// Uploads a batch of the content that is only on this disk; see `CacheManager::flush`.
     pub fn flush(&self, mark: Option<u64>) -> Result<Flushed> {
         self.cache.flush(mark)
     }
 
-    /// Frees unreferenced content now; see [`GarbageCollector::reclaim`].
+    /// Frees unreferenced content now; see `GarbageCollector::reclaim`.
     pub fn reclaim(&self) -> Result<u64> {
         self.gc.reclaim()
     }

@@ -59,7 +59,7 @@ impl Volume {
     }
 
     /// Opens the volume in `dir` read-only. Changes that are only in the WAL are visible, but nothing is written.
-    pub fn open_to_check(dir: DataDir, config: &Config) -> Result<Volume> {
+    pub(super) fn open_to_check(dir: DataDir, config: &Config) -> Result<Volume> {
         let options = FsOptions { read_only: true, ..FsOptions::default() };
         open(dir, config, None, options, Purpose::Check, None, None)
     }

@@ -18,7 +18,7 @@ const ROOT_MODE: u32 = 0o755;
 const EPHEMERAL_ORIGIN: Timestamp = Timestamp { sec: 1_735_689_600, nsec: 0 };
 
 /// Deletes the files that an earlier run of an ephemeral volume left behind.
-pub fn clear(layout: &Layout) -> Result<()> {
+pub(super) fn clear(layout: &Layout) -> Result<()> {
     let cache = layout.cache_of(StoreId(0));
     let staging = super::stores::staging::path(&layout.folder);
     for dir in [&layout.log, &layout.meta, &layout.segments, &layout.sums, &layout.blobs, &cache, &staging] {
@@ -34,7 +34,7 @@ pub fn clear(layout: &Layout) -> Result<()> {
 
 /// Opens the root zone's metastore. It is created only for a new or ephemeral volume; otherwise a missing one is
 /// damage.
-pub fn open_metastore(
+pub(super) fn open_metastore(
     dir: &DataDir,
     layout: &Layout,
     disk: &Arc<dyn Disk>,
@@ -69,7 +69,7 @@ pub fn open_metastore(
 }
 
 /// Opens the root zone on its WAL and metastore. It is created only for a new or ephemeral volume.
-pub fn open_zone(dir: &DataDir, parts: ZoneParts, config: ZoneConfig) -> Result<LocalZone> {
+pub(super) fn open_zone(dir: &DataDir, parts: ZoneParts, config: ZoneConfig) -> Result<LocalZone> {
     let failed = |error| Error::kernel(dir.path(), format!("open the root zone of {}", dir.path().display()), error);
     match LocalZone::open(parts.clone(), config.clone()) {
         Err(nexus_kernel::Error::NotFound) if may_be_new(dir) => {

@@ -9,17 +9,17 @@ use crate::config::{Config, Drivers, ObjectStoreKind, StoreLocation};
 
 /// The content settings for a remote store: a segment is as large as one upload request. A large file is therefore
 /// uploaded in parallel while it is being written, small files share a request, and no multipart upload is needed.
-pub fn content_config() -> ContentConfig {
+fn content_config() -> ContentConfig {
     ContentConfig { segment_bytes: 8 << 20, stream_segment_bytes: 8 << 20, ..ContentConfig::default() }
 }
 
 /// The GC settings for a remote store: an idle segment is uploaded soon, however small it is.
-pub fn reclaim_config() -> ReclaimConfig {
+pub(crate) fn reclaim_config() -> ReclaimConfig {
     ReclaimConfig { idle_seal_ms: 10_000, idle_seal_bytes: 1, ..ReclaimConfig::default() }
 }
 
 /// The settings of [`content_config`] and [`reclaim_config`], for an added store.
-pub fn shape(fsync: FsyncLevel, location: &StoreLocation) -> StoreShape {
+pub(super) fn shape(fsync: FsyncLevel, location: &StoreLocation) -> StoreShape {
     let (content, reclaim) = (content_config(), reclaim_config());
     StoreShape {
         segment_bytes: content.segment_bytes,

@@ -18,7 +18,7 @@ pub(crate) fn is_proposer_note(table: Table, key: &[u8]) -> bool {
 
 /// Computes XXH3-128 over every pair of every table, except what is not part of the state: `sys/applied`, which is this
 /// node's checkpoint position, and its notes on the proposers of the journal's entries.
-pub fn digest(state: &dyn MetaRead) -> Result<u128> {
+pub(crate) fn digest(state: &dyn MetaRead) -> Result<u128> {
     let mut hash = Xxh3::new();
     let applied = keys::sys(APPLIED_KEY);
     for table in Table::ALL {

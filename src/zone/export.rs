@@ -18,7 +18,7 @@ use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Table};
 const BATCH_BYTES: usize = 256 << 10;
 
 /// A table's number, a key and a value, as [`nexus_kernel::Command::Import`] takes them.
-pub type Pair = (u8, Vec<u8>, Vec<u8>);
+pub(crate) type Pair = (u8, Vec<u8>, Vec<u8>);
 
 /// Why a subtree cannot be exported.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -26,11 +26,9 @@ mod testing;
 mod tiny_sizes;
 mod wal;
 
-pub use crate::branch::ChangeGuard;
-pub use crate::branch::{BranchCache, BranchZone, Preassigned, overlay_inodes};
-pub use crate::digest::digest;
-pub use crate::export::{ExportError, Pair, export};
-pub use crate::local::FrozenSubtree;
-pub use crate::local::{Access, Background, LocalZone, NewZone, Subtree, ZoneConfig, ZoneParts};
+pub use crate::branch::{BranchCache, BranchZone, ChangeGuard, Preassigned, overlay_inodes};
+
+pub use crate::export::{ExportError, export};
+pub use crate::local::{Access, Background, FrozenSubtree, LocalZone, NewZone, ZoneConfig, ZoneParts};
 pub use crate::tiny_sizes::or_tiny;
 pub use crate::wal::{Preallocate, SpaceClass, Truncation, Wal, WalConfig, WalStats};

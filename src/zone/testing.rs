@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex};
 
 /// A clock that advances one nanosecond per reading.
 #[derive(Default)]
-pub struct Ticks(pub AtomicU64);
+pub(crate) struct Ticks(pub AtomicU64);
 
 impl Clock for Ticks {
     fn now(&self) -> Timestamp {
@@ -26,7 +26,7 @@ impl Clock for Ticks {
 ///
 /// It supports data journaling. Unlike a real store, it writes restored images to the file at once, even if the WAL is
 /// only opened for reading.
-pub struct FileContent {
+pub(crate) struct FileContent {
     file: Arc<dyn DiskFile>,
     end: AtomicU64,
     /// Ranges that are neither synced nor journaled.
@@ -36,14 +36,14 @@ pub struct FileContent {
 }
 
 impl FileContent {
-    pub const BLOB: BlobId = BlobId(7);
+    const BLOB: BlobId = BlobId(7);
 
     fn path() -> PathBuf {
         PathBuf::from("/content")
     }
 
     /// Opens or creates the file.
-    pub fn open(disk: &SimDisk) -> Arc<FileContent> {
+    pub(crate) fn open(disk: &SimDisk) -> Arc<FileContent> {
         let file = match disk.create(&FileContent::path()) {
             Err(Error::Exists) => disk.open(&FileContent::path()).unwrap(),
             created => {
@@ -56,7 +56,7 @@ impl FileContent {
     }
 
     /// Appends bytes to the blob.
-    pub fn write(&self, data: &[u8]) -> BlobSlice {
+    pub(crate) fn write(&self, data: &[u8]) -> BlobSlice {
         let blob_offset = self.end.fetch_add(data.len() as u64, Ordering::Relaxed);
         self.file.write_at(data, blob_offset).unwrap();
         self.unsynced.lock().push((blob_offset, blob_offset + data.len() as u64));
@@ -106,12 +106,12 @@ impl ContentSync for FileContent {
 
 /// A content store whose syncs block at a gate.
 #[derive(Default)]
-pub struct GatedContent {
+pub(crate) struct GatedContent {
     gate: Gate,
 }
 
 impl GatedContent {
-    pub fn gate(&self) -> &Gate {
+    pub(crate) fn gate(&self) -> &Gate {
         &self.gate
     }
 }
@@ -129,32 +129,32 @@ impl ContentSync for GatedContent {
 
 /// Blocks the threads that pass it while it is shut.
 #[derive(Default)]
-pub struct Gate {
+pub(crate) struct Gate {
     shut: AtomicBool,
     inside: Mutex<usize>,
     changed: Condvar,
 }
 
 impl Gate {
-    pub fn shut(&self) {
+    pub(crate) fn shut(&self) {
         self.shut.store(true, Ordering::SeqCst);
     }
 
-    pub fn open(&self) {
+    pub(crate) fn open(&self) {
         let _inside = self.inside.lock();
         self.shut.store(false, Ordering::SeqCst);
         self.changed.notify_all();
     }
 
     /// Waits until a thread is at the gate.
-    pub fn await_visitor(&self) {
+    pub(crate) fn await_visitor(&self) {
         let mut inside = self.inside.lock();
         while *inside == 0 {
             self.changed.wait(&mut inside);
         }
     }
 
-    pub fn pass(&self) {
+    pub(crate) fn pass(&self) {
         let mut inside = self.inside.lock();
         *inside += 1;
         self.changed.notify_all();
@@ -166,7 +166,7 @@ impl Gate {
 }
 
 /// The contents of every file, for detecting modifications.
-pub fn bytes_of(disk: &SimDisk) -> Vec<(PathBuf, Vec<u8>)> {
+pub(crate) fn bytes_of(disk: &SimDisk) -> Vec<(PathBuf, Vec<u8>)> {
     let read = |(path, len): (PathBuf, u64)| {
         let mut bytes = vec![0; len as usize];
         disk.open(&path).unwrap().read_at(&mut bytes, 0).unwrap();
@@ -176,12 +176,12 @@ pub fn bytes_of(disk: &SimDisk) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 /// Overwrites a range with zeros.
-pub fn wipe(disk: &SimDisk, path: &Path, offset: u64, len: u64) {
+pub(crate) fn wipe(disk: &SimDisk, path: &Path, offset: u64, len: u64) {
     disk.open(path).unwrap().write_at(&vec![0; len as usize], offset).unwrap();
 }
 
 /// The settings of this crate's property tests.
-pub fn proptest_config() -> proptest::test_runner::Config {
+pub(crate) fn proptest_config() -> proptest::test_runner::Config {
     proptest::test_runner::Config { cases: 128, failure_persistence: None, ..Default::default() }
 }
 
@@ -213,7 +213,7 @@ fn mutate(random: &mut Rng, valid: &[u8]) -> Vec<u8> {
 /// Feeds a parser `valid` and then mutations of it: a fixed number, or for this parser's share of `NEXUS_FUZZ_SECONDS`.
 /// `NEXUS_FUZZ_SEED` varies the seed. Returns how many inputs were accepted and how many were tried, which exposes a
 /// parser that accepts too much.
-pub fn fuzz(seed: u64, valid: &[u8], mut parse: impl FnMut(&[u8]) -> bool) -> (usize, usize) {
+pub(crate) fn fuzz(seed: u64, valid: &[u8], mut parse: impl FnMut(&[u8]) -> bool) -> (usize, usize) {
     let setting = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     assert!(parse(valid), "the valid input must be accepted");
     let mut random = Rng::with_seed(seed.wrapping_add(setting("NEXUS_FUZZ_SEED").unwrap_or(0) << 32));

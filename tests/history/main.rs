@@ -2,6 +2,7 @@
 //!
 //! A test that starts with [`everywhere`] runs in a volume and in each kind of tracked directory. The others are about what
 //! only volumes have: snapshots, zones, and atomic patches.
+#![allow(unreachable_pub, reason = "a program has no API")]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "test helpers fail by panicking")]
 
 mod against_git;

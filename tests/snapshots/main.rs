@@ -1,6 +1,7 @@
 //! Tests of snapshots and branches on a whole volume with a simulated disk: a seeded model test, and the limits.
 //!
 //! `SEED` sets the first seed, `NEXUS_TEST_SEEDS` the number of seeds, and `NEXUS_TEST_FULL` selects the long runs.
+#![allow(unreachable_pub, reason = "a program has no API")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

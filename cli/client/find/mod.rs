@@ -275,7 +275,7 @@ fn is_mounted_by(entry: &Entry, uid: u32) -> bool {
 }
 
 /// The data directory of a mount, derived from its source. A bare name is relative to the user who mounted it.
-pub fn data_of(environment: &Environment, entry: &Entry) -> Option<PathBuf> {
+pub(crate) fn data_of(environment: &Environment, entry: &Entry) -> Option<PathBuf> {
     if !is_mine(entry) && !entry.source.contains('/') {
         return None;
     }
@@ -323,7 +323,7 @@ pub fn by_branch_mount_point(target: &Path) -> Option<Volume> {
 }
 
 /// The mount that contains `path`: the deepest, and the newest of those on the same mount point.
-pub fn mount_containing(path: &Path) -> CodedResult<Option<Entry>> {
+pub(crate) fn mount_containing(path: &Path) -> CodedResult<Option<Entry>> {
     table::containing(path).context("cannot read the mount table")
 }
 
@@ -338,7 +338,7 @@ pub fn not_on_a_mount(path: &Path, typed: &Path) -> CodedError {
 }
 
 /// The error for a path in a zone or attached bucket, where the command does not apply.
-pub fn nested_error(path: &Path, top: &Path, is_zone: bool) -> CodedError {
+pub(crate) fn nested_error(path: &Path, top: &Path, is_zone: bool) -> CodedError {
     let (path, target) = (path.display(), top.display());
     match is_zone {
         true => error!(InvalidState, "{path} is in the zone at {target}, where single files cannot choose their store")

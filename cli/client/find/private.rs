@@ -29,7 +29,7 @@ pub fn volume() -> CodedResult<Volume> {
 }
 
 /// The private volume, if it exists and this command may choose it.
-pub fn as_default() -> Option<Volume> {
+pub(super) fn as_default() -> Option<Volume> {
     let is_free = IS_CONSIDERED.load(Ordering::Relaxed) && !connect::has_server() && connect::mount_flag().is_none();
     volume().ok().filter(|volume| is_free && volume.data.as_deref().is_some_and(Path::exists))
 }
@@ -41,12 +41,12 @@ pub fn around(path: &Path) -> Option<Volume> {
 }
 
 /// A client of the private volume. Only its owner may use that, so a token in the environment is for something else.
-pub fn client(folder: &PrivateFolder) -> Client {
+pub(super) fn client(folder: &PrivateFolder) -> Client {
     Client::new(&Layout::of(&folder.data()).socket).as_own_user()
 }
 
 /// Starts the daemon unless it runs. Being asked keeps it from exiting for a while.
-pub fn wake(folder: &PrivateFolder) -> CodedResult<()> {
+pub(super) fn wake(folder: &PrivateFolder) -> CodedResult<()> {
     if IS_CONSIDERED.load(Ordering::Relaxed) {
         nexus_server::runs::release_reserve_if_full(&folder.data());
     }

@@ -22,7 +22,7 @@ by replacing that file: prefer directories.";
 /// Give a user or group rights on a file or directory
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct GrantArgs {
+pub(crate) struct GrantArgs {
     /// A user, group:NAME, or user:* for all users
     who: String,
     /// viewer, editor, owner, or a relation that was added to the model
@@ -36,7 +36,7 @@ pub struct GrantArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &GrantArgs) -> CommandResult {
+pub(crate) fn run(args: &GrantArgs) -> CommandResult {
     let (volume, path) = args.mount.locate(&args.path)?;
     let (user, relation) = (args.who.clone(), args.relation.clone());
     let done = format!("granted {relation} on {} to {user}", printable(&path.0));

@@ -14,7 +14,7 @@ use crate::services::{MountFlag, or_dash};
 /// List the grants on a path and on the directories above it
 #[derive(Args, Debug, Clone)]
 #[command(after_help = "Examples:\n  nexus-fuse grants /mnt/nexus/deals/acme/loi.docx\n  nexus-fuse grants . --json")]
-pub struct GrantsArgs {
+pub(crate) struct GrantsArgs {
     /// The file or directory
     path: PathBuf,
     #[command(flatten)]
@@ -24,7 +24,7 @@ pub struct GrantsArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &GrantsArgs) -> CommandResult {
+pub(crate) fn run(args: &GrantsArgs) -> CommandResult {
     let (volume, path) = args.mount.locate(&args.path)?;
     let grants = volume.call(calls::list_grants(path))?;
     args.format.print(&table(["WHO", "RELATION", "ON", "CONDITION"], grants.iter().map(row)), &grants)

@@ -1,6 +1,6 @@
 //! The commands that give, take, list and explain rights on files.
 
-pub mod grant;
-pub mod grants;
-pub mod revoke;
-pub mod why;
+pub(super) mod grant;
+pub(super) mod grants;
+pub(super) mod revoke;
+pub(super) mod why;

@@ -21,7 +21,7 @@ been read or mapped.";
 /// Take back a grant on a file or directory
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, allow_missing_positional = true)]
-pub struct RevokeArgs {
+pub(crate) struct RevokeArgs {
     /// A user, group:NAME, or user:*
     who: String,
     /// The relation [default: all]
@@ -33,7 +33,7 @@ pub struct RevokeArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &RevokeArgs) -> CommandResult {
+pub(crate) fn run(args: &RevokeArgs) -> CommandResult {
     let (volume, path) = args.mount.locate(&args.path)?;
     let (user, relation) = (args.who.clone(), args.relation.clone());
     let done = format!("revoked {} on {} from {user}", relation.as_deref().unwrap_or("all grants"), printable(&path.0));

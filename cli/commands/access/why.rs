@@ -21,7 +21,7 @@ is denied. Mode bits and ACLs apply as well, and are not part of the answer.";
 /// Explain whether a user or agent may read, write or share a file
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct WhyArgs {
+pub(crate) struct WhyArgs {
     /// NAME, user:NAME or agent:NAME
     principal: String,
     /// read, write or share
@@ -35,7 +35,7 @@ pub struct WhyArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &WhyArgs) -> CommandResult {
+pub(crate) fn run(args: &WhyArgs) -> CommandResult {
     let (volume, path) = args.mount.locate(&args.path)?;
     check(&volume, calls::why(args.principal.clone(), args.action, path), args.format)
 }

@@ -23,7 +23,7 @@ a slash is an absolute path; any other matches at every depth.";
 /// Register an agent
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct AddArgs {
+pub(crate) struct AddArgs {
     /// The agent's name
     #[arg(value_parser = agent_name)]
     name: String,
@@ -55,7 +55,7 @@ pub struct AddArgs {
 }
 
 /// Runs the command.
-pub fn run(args: AddArgs, mount: &MountFlag) -> CommandResult {
+pub(super) fn run(args: AddArgs, mount: &MountFlag) -> CommandResult {
     let AddArgs { name, owner, read, write, hide, read_only, protect_git, containment, timeout, ttl } = args;
     let resolve = |paths: &[PathBuf]| paths.iter().map(|path| absolute(path)).collect::<Result<Vec<_>, _>>();
     let (read, write) = (resolve(&read)?, resolve(&write)?);

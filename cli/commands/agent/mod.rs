@@ -35,7 +35,7 @@ Its views and tokens work again. Files that it had open must be opened again.";
 /// Register, inspect, suspend and remove agents
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct AgentArgs {
+pub(crate) struct AgentArgs {
     #[command(subcommand)]
     command: AgentCommand,
     #[command(flatten)]
@@ -85,7 +85,7 @@ struct Named {
 }
 
 /// Runs the command.
-pub fn run(args: &AgentArgs) -> CommandResult {
+pub(super) fn run(args: &AgentArgs) -> CommandResult {
     let (done, request) = match args.command.clone() {
         AgentCommand::Add(add) => return add::run(*add, &args.mount),
         AgentCommand::Ls { format } => return show::all(&args.mount.volume()?, format),

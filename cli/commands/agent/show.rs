@@ -11,7 +11,7 @@ use crate::output::{Format, describe_containment, field, table};
 use crate::services::{or_dash, time};
 
 /// Prints a table of all agents that the caller may see.
-pub fn all(volume: &Volume, format: Format) -> CommandResult {
+pub(super) fn all(volume: &Volume, format: Format) -> CommandResult {
     let agents = volume.call(calls::list_agents(None))?;
     let row = |agent: &AgentInfo| {
         let [owner, state, generation, _, heartbeat, expires] = facts(agent).map(|(_, value)| value);
@@ -22,7 +22,7 @@ pub fn all(volume: &Volume, format: Format) -> CommandResult {
 }
 
 /// Prints one agent in full.
-pub fn one(volume: &Volume, name: &str, format: Format) -> CommandResult {
+pub(super) fn one(volume: &Volume, name: &str, format: Format) -> CommandResult {
     let agent = volume.call(calls::list_agents(Some(name.to_owned())))?.into_iter().find(|agent| agent.name == name);
     let agent =
         agent.ok_or_else(|| error!(NotFound, "unknown agent {name}").hint("`nexus-fuse agent ls` lists the agents"))?;

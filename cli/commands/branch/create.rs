@@ -31,7 +31,7 @@ With --at, it warns about files that point back at the original, as those of a v
 /// Make a writable copy of a directory, and mount it
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct CreateArgs {
+pub(crate) struct CreateArgs {
     /// A directory in a volume, zone or branch. With --from, it need not exist any more
     dir: PathBuf,
     /// The branch's name
@@ -54,7 +54,7 @@ pub struct CreateArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &CreateArgs) -> CommandResult {
+pub(super) fn run(args: &CreateArgs) -> CommandResult {
     let (dir, from) = match &args.from {
         Some(from) if !rooted::exists(&args.dir) => (None, Some(name(from)?)),
         None if split_snapshot_path(&args.dir).is_some() => (None, Some(name(&args.dir)?)),

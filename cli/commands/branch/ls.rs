@@ -17,13 +17,13 @@ Examples:
 /// List the branches of a volume
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct LsArgs {
+pub(crate) struct LsArgs {
     #[command(flatten)]
     common: CommonArgs,
 }
 
 /// Runs the command.
-pub fn run(args: &LsArgs) -> CommandResult {
+pub(super) fn run(args: &LsArgs) -> CommandResult {
     let branches = args.common.volume([])?.call(calls::list_branches())?;
     let lines = table(["NAME", "PARENT", "FROM", "AGE", "MOUNTED AT"], branches.iter().map(row));
     let notes = branches.iter().flat_map(|branch| {

@@ -27,7 +27,7 @@ Examples:
 /// Create, list, mount and remove writable copies of directories
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct BranchArgs {
+pub(crate) struct BranchArgs {
     #[command(subcommand)]
     command: BranchCommand,
 }
@@ -42,7 +42,7 @@ enum BranchCommand {
 }
 
 /// Runs the command.
-pub fn run(args: &BranchArgs) -> CommandResult {
+pub(super) fn run(args: &BranchArgs) -> CommandResult {
     match &args.command {
         BranchCommand::Create(args) => create::run(args),
         BranchCommand::Ls(args) => ls::run(args),

@@ -23,7 +23,7 @@ A branch is mounted in one place at a time, with the options of the volume's fir
 /// Mount a branch
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct MountArgs {
+pub(crate) struct MountArgs {
     /// The branch
     name: String,
     /// An empty directory, which is created if it is missing [default: where the branch was mounted last]
@@ -36,7 +36,7 @@ pub struct MountArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &MountArgs) -> CommandResult {
+pub(super) fn run(args: &MountArgs) -> CommandResult {
     let volume = args.common.volume([])?;
     let at = args.mountpoint.as_deref().or(args.at.as_deref()).map(mount_point).transpose()?;
     let read_only = volume.check_writable().is_err();
@@ -48,7 +48,7 @@ pub fn run(args: &MountArgs) -> CommandResult {
 }
 
 /// A mount point for the daemon, which has another current directory.
-pub fn mount_point(typed: &Path) -> CodedResult<RawPath> {
+pub(super) fn mount_point(typed: &Path) -> CodedResult<RawPath> {
     let unusable = |error: std::io::Error| {
         CodedError::from(error).context(format!("cannot use {} as a mount point", printable(typed)))
     };
@@ -56,6 +56,6 @@ pub fn mount_point(typed: &Path) -> CodedResult<RawPath> {
 }
 
 /// Where a branch is mounted, if it is.
-pub fn mounted_at(branch: &BranchStatus) -> Option<String> {
+pub(super) fn mounted_at(branch: &BranchStatus) -> Option<String> {
     branch.mount_point.as_ref().filter(|_| branch.mounted).map(|point| printable(&point.0).to_string())
 }

@@ -21,7 +21,7 @@ unmounted first. If one of the branches is in use, none is removed.";
 /// Remove branches, with their unmerged changes
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct RmArgs {
+pub(crate) struct RmArgs {
     /// The branches
     #[arg(value_name = "NAME", required = true)]
     names: Vec<String>,
@@ -34,7 +34,7 @@ pub struct RmArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &RmArgs) -> CommandResult {
+pub(super) fn run(args: &RmArgs) -> CommandResult {
     let volume = args.common.volume([])?;
     volume.check_writable()?;
     let names = args.names.clone();

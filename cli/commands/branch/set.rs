@@ -24,7 +24,7 @@ It works while the branch is in use. --ttl also brings back a branch that has ex
 /// Change the time limit or quota of a branch
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, group(ArgGroup::new("limits").required(true).multiple(true)))]
-pub struct SetArgs {
+pub(crate) struct SetArgs {
     /// The branch
     name: String,
     /// Let it expire this long from now, such as 12h, or `none`
@@ -42,7 +42,7 @@ fn ttl_or_none(text: &str) -> CodedResult<u64> {
 }
 
 /// Runs the command.
-pub fn run(args: &SetArgs) -> CommandResult {
+pub(super) fn run(args: &SetArgs) -> CommandResult {
     let volume = args.common.volume([])?;
     volume.check_writable()?;
     let name = printable(&args.name);

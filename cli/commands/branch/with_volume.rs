@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Unmounts the branches that are mounted inside a mount of the volume, or all of them if that mount `is_last`. Fails
 /// and leaves them mounted if one is in use. Returns those that it unmounted.
-pub fn unmount_with_volume(volume: &Volume, is_last: bool, how: Unmount) -> CodedResult<Vec<BranchStatus>> {
+pub(crate) fn unmount_with_volume(volume: &Volume, is_last: bool, how: Unmount) -> CodedResult<Vec<BranchStatus>> {
     let mut entries = table::mounts().unwrap_or_default();
     entries.retain(|entry| entry.is_branch() && find::is_mount_of(volume, entry));
     if entries.is_empty() {
@@ -32,7 +32,7 @@ pub fn unmount_with_volume(volume: &Volume, is_last: bool, how: Unmount) -> Code
 }
 
 /// Undoes [`unmount_with_volume`].
-pub fn mount_again(volume: &Volume, branches: Vec<BranchStatus>) {
+pub(crate) fn mount_again(volume: &Volume, branches: Vec<BranchStatus>) {
     for BranchStatus { name, mount_point, read_only, .. } in branches {
         if let Err(problem) = volume.call(calls::mount_branch(name.clone(), mount_point, read_only)) {
             warn(&format!("cannot mount branch {name} again: {problem}"));

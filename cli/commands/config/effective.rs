@@ -18,7 +18,7 @@ use serde::Serialize;
 /// Where a value came from.
 #[derive(Clone, Debug, Serialize)]
 #[serde(tag = "kind", content = "name", rename_all = "snake_case")]
-pub enum Source {
+pub(crate) enum Source {
     Default,
     Distro(String),
     /// Saved in the data directory.
@@ -43,7 +43,7 @@ impl fmt::Display for Source {
 
 /// One setting. Only `options`, which add up, can have several sources.
 #[derive(Debug, Serialize)]
-pub struct Row {
+pub(crate) struct Row {
     pub key: &'static str,
     pub value: Option<String>,
     pub sources: Vec<Source>,
@@ -51,7 +51,7 @@ pub struct Row {
 
 /// The settings that the user gave.
 #[derive(Default)]
-pub struct Sources {
+pub(crate) struct Sources {
     pub variables: Settings,
     pub file: Settings,
     pub file_path: String,
@@ -65,7 +65,7 @@ type Layer<'a> = (Settings, Box<dyn Fn(&str) -> Source + 'a>);
 
 impl Sources {
     /// Lists every setting. It fails on settings that `mount` would refuse.
-    pub fn explain(&self, environment: &Environment) -> CodedResult<Vec<Row>> {
+    pub(super) fn explain(&self, environment: &Environment) -> CodedResult<Vec<Row>> {
         let mut layers = self.layers()?;
         let merge = |layers: &[Layer<'_>]| {
             layers.iter().fold(Settings::default(), |below, (layer, _)| below.overridden_by(layer.clone()))

@@ -27,7 +27,7 @@ URLs and the text of a key command are not shown. It creates nothing and contact
 /// Show the settings that a mount would use, and where each came from
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES, mut_arg("target", |target| target.required(false).default_value(".").hide(true)))]
-pub struct ConfigArgs {
+pub(crate) struct ConfigArgs {
     #[command(flatten)]
     mount: MountArgs,
     #[command(flatten)]
@@ -35,7 +35,7 @@ pub struct ConfigArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &ConfigArgs) -> CommandResult {
+pub(super) fn run(args: &ConfigArgs) -> CommandResult {
     let (environment, named) = (Environment::of_process(), &args.mount.volume.config);
     let (variables, file) = Settings::sources(named.as_deref())?;
     let path = named.clone().or_else(|| environment.config_file()).filter(|path| path.exists());

@@ -54,7 +54,7 @@ The context is complete once the directory has the file context.lock.";
 /// Check and resolve manifests of an agent's inputs
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct ContextArgs {
+pub(crate) struct ContextArgs {
     #[command(subcommand)]
     command: ContextCommand,
     #[command(flatten)]
@@ -112,7 +112,7 @@ fn variable(text: OsString) -> CodedResult<(String, RawPath)> {
 }
 
 /// Runs the command.
-pub fn run(args: &ContextArgs) -> CommandResult {
+pub(super) fn run(args: &ContextArgs) -> CommandResult {
     match &args.command {
         ContextCommand::Resolve(resolve) => resolve_into(&args.mount, resolve),
         ContextCommand::Check { file, var, format } => {

@@ -24,7 +24,7 @@ csi.nexusfs, and ends on SIGTERM or SIGINT. Each volume has a daemon of its own,
 /// Give Kubernetes pods the branches, snapshots and directories of a server
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
-pub struct CsiArgs {
+pub(crate) struct CsiArgs {
     /// The name of this node [default: the host name]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
@@ -59,7 +59,7 @@ pub struct CsiArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &CsiArgs) -> CommandResult {
+pub(super) fn run(args: &CsiArgs) -> CommandResult {
     let settings = Settings {
         server: server_flags().clone(),
         node: args.node.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned()),

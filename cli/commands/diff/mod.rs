@@ -50,7 +50,7 @@ PATH includes them. In JSON, a path that is not UTF-8 is an array of bytes.";
 /// Show what has changed in a run, since a snapshot, between two snapshots, or in a branch
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct DiffArgs {
+pub(crate) struct DiffArgs {
     /// A snapshot, to compare with the current files; or a branch, to compare with its base [default: the last run in
     /// the current directory]
     #[arg(conflicts_with_all = ["run", "agent", "since"])]
@@ -117,7 +117,7 @@ fn find_subject(args: &DiffArgs) -> CodedResult<(Volume, Subject)> {
 }
 
 /// Runs the command.
-pub fn run(args: &DiffArgs) -> CommandResult {
+pub(super) fn run(args: &DiffArgs) -> CommandResult {
     let (volume, subject) = find_subject(args)?;
     let format = args.common.format;
     let detail = match args {

@@ -18,7 +18,7 @@ use crate::output::warn;
 const NOT_STARTED: [i32; 2] = [126, 127];
 
 /// It collects all output first, so that the daemon does not wait for a reader with the run's record locked.
-pub struct Pager {
+pub(crate) struct Pager {
     command: OsString,
     text: File,
     /// How many further lines fit on the terminal.
@@ -26,12 +26,12 @@ pub struct Pager {
 }
 
 /// Whether standard output is a terminal that knows colours.
-pub fn is_capable_terminal() -> bool {
+pub(super) fn is_capable_terminal() -> bool {
     io::stdout().is_terminal() && env::var_os("TERM").is_some_and(|name| name != "dumb")
 }
 
 /// Runs a program that takes over the terminal. Ctrl-C is then that program's business.
-pub fn run_in_foreground(command: &mut Command) -> io::Result<ExitStatus> {
+pub(super) fn run_in_foreground(command: &mut Command) -> io::Result<ExitStatus> {
     for signal in [SIGINT, SIGQUIT] {
         signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false)))?;
     }
@@ -40,7 +40,7 @@ pub fn run_in_foreground(command: &mut Command) -> io::Result<ExitStatus> {
 
 impl Pager {
     /// Returns `None` unless a person can use one.
-    pub fn for_terminal() -> Option<Pager> {
+    pub(super) fn for_terminal() -> Option<Pager> {
         let rows = rustix::termios::tcgetwinsize(io::stdout()).ok()?.ws_row;
         let less =
             || env::split_paths(&env::var_os("PATH")?).any(|dir| dir.join("less").is_file()).then(|| "less".into());
@@ -51,12 +51,12 @@ impl Pager {
         Some(Pager { command, text: tempfile::tempfile().ok()?, free_rows: rows.into() })
     }
 
-    pub fn add(&mut self, text: &[u8]) -> CodedResult<()> {
+    pub(super) fn add(&mut self, text: &[u8]) -> CodedResult<()> {
         self.free_rows = self.free_rows.saturating_sub(text.iter().filter(|byte| **byte == b'\n').count());
         self.text.write_all(text).context("cannot keep the patch for the pager")
     }
 
-    pub fn show(mut self) -> CodedResult<()> {
+    pub(super) fn show(mut self) -> CodedResult<()> {
         if self.free_rows == 0 {
             self.text.rewind()?;
             let mut shell = Command::new("/bin/sh");

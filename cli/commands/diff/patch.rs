@@ -15,7 +15,7 @@ use crate::exit::BROKEN_PIPE;
 const MAX_LINE_BYTES: usize = 1 << 20;
 
 /// Writes the parts of a patch to standard output.
-pub struct PatchPrinter {
+pub(crate) struct PatchPrinter {
     escapes: bool,
     painter: Painter,
     pager: Option<Pager>,
@@ -24,13 +24,13 @@ pub struct PatchPrinter {
 }
 
 impl PatchPrinter {
-    pub fn new(color: Color, pager: Option<Pager>) -> PatchPrinter {
+    pub(crate) fn new(color: Color, pager: Option<Pager>) -> PatchPrinter {
         let escapes = io::stdout().is_terminal() || color == Color::Always;
         PatchPrinter { escapes, painter: Painter::new(color), pager, pending: Vec::new() }
     }
 
     /// Prints a part, given in Base64.
-    pub fn print(&mut self, part: &str) -> CodedResult<()> {
+    pub(crate) fn print(&mut self, part: &str) -> CodedResult<()> {
         BASE64_STANDARD
             .decode_vec(part, &mut self.pending)
             .or_code(ErrorCode::Protocol)
@@ -45,7 +45,7 @@ impl PatchPrinter {
     }
 
     /// Prints what was held back.
-    pub fn finish(mut self) -> CodedResult<()> {
+    pub(crate) fn finish(mut self) -> CodedResult<()> {
         let rest = std::mem::take(&mut self.pending);
         self.write(&rest)?;
         self.pager.map_or(Ok(()), Pager::show)
@@ -67,28 +67,28 @@ impl PatchPrinter {
 
 /// When a patch is coloured.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Color {
+pub(crate) enum Color {
     Auto,
     Always,
     Never,
 }
 
 /// Makes the lines of a patch fit for a terminal.
-pub struct Painter {
+pub(crate) struct Painter {
     has_color: bool,
     /// A deleted line can look like a file's header.
     is_in_hunk: bool,
 }
 
 impl Painter {
-    pub fn new(color: Color) -> Painter {
+    pub(crate) fn new(color: Color) -> Painter {
         let is_wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         let has_color = color == Color::Always || color == Color::Auto && is_wanted && is_capable_terminal();
         Painter { has_color, is_in_hunk: false }
     }
 
     /// Escapes whole lines, and colours them as git does.
-    pub fn paint(&mut self, lines: &[u8]) -> String {
+    pub(crate) fn paint(&mut self, lines: &[u8]) -> String {
         let text = escape(lines);
         if !self.has_color {
             return text;

@@ -9,13 +9,13 @@ use crate::output::count;
 const GRAPH_WIDTH: u64 = 40;
 
 /// The status letter and the paths, separated by tabs.
-pub fn name_status(change: &ChangedPath) -> String {
+pub(crate) fn name_status(change: &ChangedPath) -> String {
     let letter: String = change.status.chars().take(1).flat_map(char::to_uppercase).collect();
     format!("{letter}\t{}", paths(change, "\t"))
 }
 
 /// One line for each change, and their totals.
-pub fn stat(changes: &[ChangedPath]) -> Vec<String> {
+pub(super) fn stat(changes: &[ChangedPath]) -> Vec<String> {
     let counts = |change: &ChangedPath| change.added_lines.zip(change.deleted_lines);
     let names: Vec<String> = changes.iter().map(|change| paths(change, " => ")).collect();
     let width = names.iter().map(|name| name.chars().count()).max().unwrap_or(0).min(60);

@@ -17,7 +17,7 @@ use crate::output::{count, warn};
 use crate::snapshots::{first_paths, warn_of_left_out};
 
 /// Runs `tool`, which is a command for the shell, on the result of a [`RunRequest::DiffSides`].
-pub fn run(tool: &str, volume: &Volume, request: RunRequest) -> CommandResult {
+pub(super) fn run(tool: &str, volume: &Volume, request: RunRequest) -> CommandResult {
     let dir = tempfile::Builder::new().prefix("nexus-diff-").permissions(Permissions::from_mode(0o700)).tempdir();
     let dir = dir.context("cannot create a temporary directory")?;
     let mut copies = Copies { dirs: ["old", "new"].map(|side| dir.path().join(side)), ..Copies::default() };

@@ -8,17 +8,17 @@ use nexus_client::notice::shell_word;
 /// The path for which the package installs a profile.
 const PACKAGED: &str = "/usr/bin/nexus-fuse";
 
-pub struct Profile {
+pub(crate) struct Profile {
     /// Without links, as AppArmor matches it.
     program: PathBuf,
 }
 
 impl Profile {
-    pub fn of_this_program() -> std::io::Result<Profile> {
+    pub(super) fn of_this_program() -> std::io::Result<Profile> {
         Ok(Profile { program: std::env::current_exe()? })
     }
 
-    pub fn lines(&self) -> Vec<String> {
+    pub(super) fn lines(&self) -> Vec<String> {
         vec![
             "abi <abi/4.0>,".to_owned(),
             format!("profile {} \"{}\" flags=(unconfined) {{", self.name(), literal(&self.program)),
@@ -28,7 +28,7 @@ impl Profile {
     }
 
     /// The shell command that installs and loads it.
-    pub fn install_command(&self) -> String {
+    pub(super) fn install_command(&self) -> String {
         let file = format!("/etc/apparmor.d/{}", self.name());
         let program = shell_word(&self.program);
         format!("{program} doctor --apparmor-profile | sudo tee {file} && sudo apparmor_parser -r {file}")
@@ -46,7 +46,7 @@ impl Profile {
 }
 
 /// Whether AppArmor allows user namespaces only to the programs with such a profile.
-pub fn restricts_namespaces() -> bool {
+pub(super) fn restricts_namespaces() -> bool {
     let setting = std::fs::read_to_string("/proc/sys/kernel/apparmor_restrict_unprivileged_userns");
     setting.is_ok_and(|value| value.trim() == "1")
 }

@@ -5,7 +5,7 @@ use serde::Serialize;
 /// How much a finding matters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Level {
+pub(crate) enum Level {
     Ok,
     /// Something optional is missing, or was not checked.
     Note,
@@ -17,7 +17,7 @@ pub enum Level {
 
 /// The result of one check.
 #[derive(Debug, Serialize)]
-pub struct Finding {
+pub(crate) struct Finding {
     pub check: &'static str,
     pub level: Level,
     /// The volume or mount that it concerns, or `None` for the machine.
@@ -30,15 +30,20 @@ pub struct Finding {
 }
 
 impl Finding {
-    pub fn ok(check: &'static str, message: impl Into<String>) -> Finding {
+    pub(super) fn ok(check: &'static str, message: impl Into<String>) -> Finding {
         Finding { check, level: Level::Ok, volume: None, condition: None, message: message.into(), fix: None }
     }
 
-    pub fn new(level: Level, check: &'static str, message: impl Into<String>, fix: impl Into<String>) -> Finding {
+    pub(super) fn new(
+        level: Level,
+        check: &'static str,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> Finding {
         Finding { level, fix: Some(fix.into()), ..Finding::ok(check, message) }
     }
 
-    pub fn of(self, volume: &str) -> Finding {
+    pub(super) fn of(self, volume: &str) -> Finding {
         Finding { volume: Some(volume.to_owned()), ..self }
     }
 }

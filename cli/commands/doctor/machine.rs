@@ -16,7 +16,7 @@ use crate::project_disk::ProjectDisk;
 const IN_CONTAINER: &str = "start the container as an ordinary user (--user), with `--device /dev/fuse \
     --security-opt seccomp=unconfined --security-opt apparmor=unconfined --security-opt systempaths=unconfined`";
 
-pub fn check() -> Vec<Finding> {
+pub(super) fn check() -> Vec<Finding> {
     // The check of io_uring may start threads.
     let namespaces = namespaces();
     let sandbox = (namespaces.level == Level::Ok).then(sandbox).flatten();

@@ -25,7 +25,7 @@ be checked. The checks of the machine apply to the user who runs the command.";
 /// Check this machine and its volumes, and print the fix for each finding
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, mut_arg("target", all_mounts_by_default))]
-pub struct DoctorArgs {
+pub(crate) struct DoctorArgs {
     #[command(flatten)]
     volume: VolumeSelector,
     /// Also exit with 1 if there is a warning
@@ -39,7 +39,7 @@ pub struct DoctorArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &DoctorArgs) -> CommandResult {
+pub(super) fn run(args: &DoctorArgs) -> CommandResult {
     if args.apparmor_profile {
         return print_lines(&apparmor::Profile::of_this_program()?.lines());
     }

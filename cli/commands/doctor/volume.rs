@@ -22,7 +22,7 @@ const AMPLE_BYTES: u64 = 10 << 30;
 const OLD_BACKUP_SEC: u64 = 24 * 3600;
 
 /// Checks the volume that `target` names, or else all. Fails if it cannot be found, or its daemon refuses the caller.
-pub fn check(target: Option<&Path>) -> CodedResult<Vec<Finding>> {
+pub(super) fn check(target: Option<&Path>) -> CodedResult<Vec<Finding>> {
     let states = query_all(target)?;
     let mut findings = if connect::has_server() { Vec::new() } else { mounts(target)? };
     for state in states {

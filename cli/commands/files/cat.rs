@@ -15,7 +15,7 @@ Examples:
 /// Print files of a server or of the local daemon, without a mount
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub struct CatArgs {
+pub(crate) struct CatArgs {
     /// Files, as paths from the root of the view
     #[arg(required = true)]
     paths: Vec<PathBuf>,
@@ -24,7 +24,7 @@ pub struct CatArgs {
 }
 
 /// Runs the command.
-pub fn cat(args: &CatArgs) -> CommandResult {
+pub(crate) fn cat(args: &CatArgs) -> CommandResult {
     let fs = args.access.connect(true)?;
     let mut failures = Failures::default();
     for path in &args.paths {

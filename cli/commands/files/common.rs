@@ -19,14 +19,14 @@ use crate::exit::{BROKEN_PIPE, CommandResult};
 use crate::output::{check_status, warn};
 
 /// Marks a path as one in Nexus.
-pub const PREFIX: &str = "nexus:";
+pub(super) const PREFIX: &str = "nexus:";
 
 /// The size of each read and write.
-pub const BUFFER_BYTES: usize = 1 << 20;
+pub(super) const BUFFER_BYTES: usize = 1 << 20;
 
 /// Whose files a command works on.
 #[derive(Args, Debug)]
-pub struct Access {
+pub(crate) struct Access {
     /// Act as this user or agent. For admins of the local daemon only
     #[arg(long = "as", value_name = "PRINCIPAL")]
     pub principal: Option<String>,
@@ -35,7 +35,7 @@ pub struct Access {
 }
 
 impl Access {
-    pub fn connect(&self, read_only: bool) -> CodedResult<Fs> {
+    pub(super) fn connect(&self, read_only: bool) -> CodedResult<Fs> {
         let endpoint = endpoint::of_principal(connect::mount_flag(), self.principal.as_deref())?;
         let options = ConnectOptions { read_only, workspace: self.workspace.get(), ..ConnectOptions::default() };
         Fs::connect_to(&endpoint, &options).map_err(CodedError::from)
@@ -44,38 +44,38 @@ impl Access {
 
 /// The failures of a command that goes on with its other files.
 #[derive(Default)]
-pub struct Failures {
+pub(crate) struct Failures {
     any: bool,
 }
 
 impl Failures {
-    pub fn report<T>(&mut self, result: CodedResult<T>) -> Option<T> {
+    pub(super) fn report<T>(&mut self, result: CodedResult<T>) -> Option<T> {
         result.inspect_err(|error| warn(&error.to_string())).inspect_err(|_| self.any = true).ok()
     }
 
-    pub fn status(&self) -> CommandResult {
+    pub(super) fn status(&self) -> CommandResult {
         Ok(check_status(!self.any))
     }
 }
 
 /// Returns a function that says what failed on which file.
-pub fn cannot(action: &str, path: impl AsRef<OsStr>) -> impl Fn(io::Error) -> CodedError {
+pub(super) fn cannot(action: &str, path: impl AsRef<OsStr>) -> impl Fn(io::Error) -> CodedError {
     move |error| CodedError::from(error).context(format!("cannot {action} {}", printable(&path)))
 }
 
 /// The path after [`PREFIX`], if the argument has that.
-pub fn after_prefix(argument: &Path) -> Option<&Path> {
+pub(super) fn after_prefix(argument: &Path) -> Option<&Path> {
     let rest = argument.as_os_str().as_bytes().strip_prefix(PREFIX.as_bytes())?;
     Some(Path::new(OsStr::from_bytes(if rest.is_empty() { b"/" } else { rest })))
 }
 
 /// The path of a command that takes only paths in Nexus, for which the prefix is optional.
-pub fn in_nexus(argument: &Path) -> &Path {
+pub(super) fn in_nexus(argument: &Path) -> &Path {
     after_prefix(argument).unwrap_or(argument)
 }
 
 /// Copies all that `from` has. `read_failed` and `write_failed` describe the error of each side.
-pub fn transfer(
+pub(super) fn transfer(
     from: &mut dyn Read,
     read_failed: &dyn Fn(io::Error) -> CodedError,
     to: &mut dyn Write,
@@ -91,7 +91,7 @@ pub fn transfer(
 }
 
 /// Copies a file to standard output, unchanged. Exits quietly if the reader has gone.
-pub fn print_file(fs: &Fs, path: &Path) -> CodedResult<()> {
+pub(super) fn print_file(fs: &Fs, path: &Path) -> CodedResult<()> {
     let write_failed = |error: io::Error| match error.kind() {
         io::ErrorKind::BrokenPipe => std::process::exit(BROKEN_PIPE),
         _ => CodedError::from(error).context("cannot write to standard output"),

@@ -35,7 +35,7 @@ const PERMISSIONS: u32 = 0o777;
 /// Copy files to or from a server or the local daemon, without a mount
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub struct CpArgs {
+pub(crate) struct CpArgs {
     /// Local paths, nexus:PATH for a path from the root of the view, or - for standard input
     #[arg(required = true)]
     sources: Vec<PathBuf>,
@@ -92,7 +92,7 @@ struct Target<'a> {
 }
 
 /// Runs the command.
-pub fn cp(args: &CpArgs) -> CommandResult {
+pub(crate) fn cp(args: &CpArgs) -> CommandResult {
     let is_upload = after_prefix(&args.target).is_some();
     if let Some(local) = args.sources.iter().find(|source| !is_upload && after_prefix(source).is_none()) {
         let (source, target) = (printable(local), printable(&args.target));

@@ -38,7 +38,7 @@ What cannot be read is reported and left out, and the exit status is then 1.";
 /// Write a directory or snapshot as a tar archive, without a mount
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub struct ExportArgs {
+pub(crate) struct ExportArgs {
     /// A directory in a mount, a path from the volume's root, or the name of a snapshot
     #[arg(value_name = "DIR|SNAPSHOT")]
     source: PathBuf,
@@ -53,7 +53,7 @@ pub struct ExportArgs {
 }
 
 /// Runs the command.
-pub fn export(args: &ExportArgs) -> CommandResult {
+pub(crate) fn export(args: &ExportArgs) -> CommandResult {
     let file = args.file.as_deref().filter(|file| *file != Path::new("-"));
     let stream = open_stream(file)?;
     if stream.as_ref().is_some_and(File::is_terminal) {

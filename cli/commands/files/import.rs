@@ -39,7 +39,7 @@ static STREAM: Mutex<Option<UnixStream>> = Mutex::new(None);
 /// Extract a tar archive into a directory, without a mount
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub struct ImportArgs {
+pub(crate) struct ImportArgs {
     /// A directory in a mount, or a path from the volume's root. It is created if its parent exists
     dir: PathBuf,
     /// Read the archive from this file [default: standard input]
@@ -56,7 +56,7 @@ pub struct ImportArgs {
 }
 
 /// Runs the command.
-pub fn import(args: &ImportArgs) -> CommandResult {
+pub(crate) fn import(args: &ImportArgs) -> CommandResult {
     let (name, input) = match args.file.as_deref().filter(|file| *file != Path::new("-")) {
         Some(file) => (file, File::open(file)),
         None => (Path::new("standard input"), io::stdin().as_fd().try_clone_to_owned().map(File::from)),

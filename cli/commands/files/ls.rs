@@ -27,7 +27,7 @@ included. Times are in UTC.";
 /// List files of a server or of the local daemon, without a mount
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub struct LsArgs {
+pub(crate) struct LsArgs {
     /// Files and directories, as paths from the root of the view
     #[arg(default_value = "/")]
     paths: Vec<PathBuf>,
@@ -61,7 +61,7 @@ struct Lister<'a> {
 }
 
 /// Runs the command.
-pub fn ls(args: &LsArgs) -> CommandResult {
+pub(crate) fn ls(args: &LsArgs) -> CommandResult {
     let mut lister = Lister { fs: args.access.connect(true)?, args, found: Vec::new(), failures: Failures::default() };
     for path in args.paths.iter().map(|path| in_nexus(path)) {
         match lister.fs.symlink_metadata(path) {

@@ -11,9 +11,9 @@ mod session;
 mod side;
 mod target;
 
-pub use cat::{CatArgs, cat};
-pub use cp::{CpArgs, cp};
-pub use export::{ExportArgs, export};
-pub use import::{ImportArgs, import};
-pub use ls::{LsArgs, ls};
-pub use rm::{RmArgs, rm};
+pub(crate) use cat::{CatArgs, cat};
+pub(crate) use cp::{CpArgs, cp};
+pub(crate) use export::{ExportArgs, export};
+pub(crate) use import::{ImportArgs, import};
+pub(crate) use ls::{LsArgs, ls};
+pub(crate) use rm::{RmArgs, rm};

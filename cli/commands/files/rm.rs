@@ -23,7 +23,7 @@ Symbolic links are removed, never followed. The root of the view cannot be remov
 /// Remove files of a server or of the local daemon, without a mount
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub struct RmArgs {
+pub(crate) struct RmArgs {
     /// Files, as paths from the root of the view
     #[arg(required = true)]
     paths: Vec<PathBuf>,
@@ -38,7 +38,7 @@ pub struct RmArgs {
 }
 
 /// Runs the command.
-pub fn rm(args: &RmArgs) -> CommandResult {
+pub(crate) fn rm(args: &RmArgs) -> CommandResult {
     if let Some(path) = args.paths.iter().find(|path| after_prefix(path).is_none() && is_relative_to_a_mount(path)) {
         let path = printable(path);
         return Err(error!(InvalidInput, "{path} would count from the root of the view, not from here")

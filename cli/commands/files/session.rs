@@ -34,11 +34,11 @@ use crate::endpoint;
 use crate::output::warn;
 
 /// Keeps a signal from ending the process while a temporary name may exist in the volume.
-pub static UNFINISHED: Mutex<()> = Mutex::new(());
+pub(super) static UNFINISHED: Mutex<()> = Mutex::new(());
 
 /// The flags of a [`Session`].
 #[derive(Args, Debug)]
-pub struct SessionArgs {
+pub(crate) struct SessionArgs {
     /// For a volume that is not mounted: read this configuration file instead of the default one
     #[arg(long, value_name = "FILE", value_parser = typed_path())]
     config: Option<PathBuf>,
@@ -47,7 +47,7 @@ pub struct SessionArgs {
 }
 
 /// The files of a volume.
-pub struct Session {
+pub(crate) struct Session {
     pub fs: Fs,
     /// The daemon or server, unless the volume is open in this process.
     pub client: Option<Client>,
@@ -63,7 +63,7 @@ pub struct Session {
 
 impl Session {
     /// Opens the volume of `typed`, which is a path in a local mount or from the root of the selected volume.
-    pub fn open(args: &SessionArgs, typed: &Path, read_only: bool) -> CodedResult<Session> {
+    pub(super) fn open(args: &SessionArgs, typed: &Path, read_only: bool) -> CodedResult<Session> {
         let flag = connect::mount_flag();
         let workspace = args.access.workspace.get();
         let mounted = if workspace.is_some() { None } else { in_local_mount(typed)? };
@@ -132,7 +132,7 @@ impl Session {
 
     /// Describes the directory `root`, which has `path` if any. If it is in a snapshot, `live` is the directory that it is
     /// a copy of.
-    pub fn site(&self, root: FileId, live: Option<FileId>, path: Option<&Path>) -> Site {
+    pub(super) fn site(&self, root: FileId, live: Option<FileId>, path: Option<&Path>) -> Site {
         let bytes = |path: &Path| path.as_os_str().as_bytes().to_vec();
         Site {
             root: root.0,
@@ -149,7 +149,7 @@ impl Session {
 
     /// Sends an export or import to the daemon, while `pump` serves the other end of the archive's stream. Returns `None`,
     /// before it calls `pump`, if this process has to do the work.
-    pub fn in_daemon(
+    pub(super) fn in_daemon(
         &self,
         request: &Request,
         pump: impl FnOnce(&UnixStream) -> CodedResult<()>,
@@ -181,7 +181,7 @@ impl Session {
     }
 
     /// The id of a directory whose files can be reached.
-    pub fn directory(&self, path: &Path) -> io::Result<FileId> {
+    pub(super) fn directory(&self, path: &Path) -> io::Result<FileId> {
         let id = self.fs.subtree(path)?.metadata("/")?.file_id();
         self.site(id, None, None).enter(&**self.fs.file_system(), |dir| {
             let attr = dir.fs.getattr(&dir.ctx, id, None).map_err(io::Error::other)?;
@@ -190,13 +190,13 @@ impl Session {
     }
 
     /// Closes the volume or the connection.
-    pub fn close(self) -> CodedResult<()> {
+    pub(super) fn close(self) -> CodedResult<()> {
         self.fs.close().context("cannot close the volume")
     }
 }
 
 /// The path of the directory that `path` is a copy of, if it is in a snapshot.
-pub fn live_path(path: &Path) -> Option<PathBuf> {
+pub(super) fn live_path(path: &Path) -> Option<PathBuf> {
     let at = path.iter().position(|name| name == nexus_server::SNAPSHOTS_DIR)?;
     Some(path.iter().take(at).chain(path.iter().skip(at + 2)).collect())
 }

@@ -11,19 +11,19 @@ use super::common::PREFIX;
 
 /// Where a path is.
 #[derive(Clone, Copy)]
-pub enum Side<'a> {
+pub(crate) enum Side<'a> {
     Local,
     Nexus(&'a Fs),
 }
 
 impl Side<'_> {
     /// A path as the user would write it.
-    pub fn show(self, path: &Path) -> OsString {
+    pub(super) fn show(self, path: &Path) -> OsString {
         [if let Side::Local = self { "" } else { PREFIX }.as_ref(), path.as_os_str()].into_iter().collect()
     }
 
     /// The `st_mode` of a file.
-    pub fn mode(self, path: &Path, follow: bool) -> io::Result<u32> {
+    pub(super) fn mode(self, path: &Path, follow: bool) -> io::Result<u32> {
         Ok(match (self, follow) {
             (Side::Local, true) => std::fs::metadata(path)?.mode(),
             (Side::Local, false) => std::fs::symlink_metadata(path)?.mode(),
@@ -33,21 +33,21 @@ impl Side<'_> {
     }
 
     /// The names in a directory. [`Fs::read_dir`] ensures that each is a single component other than `.` and `..`.
-    pub fn list(self, dir: &Path) -> io::Result<Vec<OsString>> {
+    pub(super) fn list(self, dir: &Path) -> io::Result<Vec<OsString>> {
         match self {
             Side::Local => std::fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect(),
             Side::Nexus(fs) => fs.read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect(),
         }
     }
 
-    pub fn read_link(self, path: &Path) -> io::Result<PathBuf> {
+    pub(super) fn read_link(self, path: &Path) -> io::Result<PathBuf> {
         match self {
             Side::Local => std::fs::read_link(path),
             Side::Nexus(fs) => fs.read_link(path),
         }
     }
 
-    pub fn open(self, path: &Path) -> io::Result<Box<dyn Read>> {
+    pub(super) fn open(self, path: &Path) -> io::Result<Box<dyn Read>> {
         Ok(match self {
             Side::Local => Box::new(std::fs::File::open(path)?),
             Side::Nexus(fs) => Box::new(nexus::File::open(fs, path)?),

@@ -23,13 +23,13 @@ static UNFINISHED: Mutex<Option<(Dir, OsString)>> = Mutex::new(None);
 
 /// An open directory. Its methods take single names, and follow no symbolic link.
 #[derive(Clone)]
-pub enum Dir {
+pub(crate) enum Dir {
     Local(Arc<OwnedFd>),
     Nexus(Fs),
 }
 
 /// A new file.
-pub trait Output: Write {
+pub(crate) trait Output: Write {
     /// Closes it, and reports every failed write.
     fn finish(self: Box<Self>, sync: bool) -> io::Result<()>;
 }
@@ -50,7 +50,7 @@ impl Output for nexus::File {
 
 impl Dir {
     /// Opens a directory that the user has named, following links.
-    pub fn open(side: Side<'_>, path: &Path) -> io::Result<Dir> {
+    pub(super) fn open(side: Side<'_>, path: &Path) -> io::Result<Dir> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         match side {
             Side::Local => Ok(Dir::Local(Arc::new(rustix::fs::open(path, flags, Mode::empty())?))),
@@ -59,7 +59,7 @@ impl Dir {
     }
 
     /// The `st_mode` of an entry, if it exists.
-    pub fn mode(&self, name: &OsStr) -> io::Result<Option<u32>> {
+    pub(super) fn mode(&self, name: &OsStr) -> io::Result<Option<u32>> {
         let found = match self {
             Dir::Local(fd) => {
                 rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW).map(|stat| stat.st_mode).map_err(Into::into)
@@ -73,7 +73,7 @@ impl Dir {
     }
 
     /// Creates a subdirectory with at most the permissions `mode`.
-    pub fn create_dir(&self, name: &OsStr, mode: u32) -> io::Result<()> {
+    pub(super) fn create_dir(&self, name: &OsStr, mode: u32) -> io::Result<()> {
         match self {
             Dir::Local(fd) => Ok(rustix::fs::mkdirat(fd, name, Mode::from_raw_mode(mode))?),
             Dir::Nexus(fs) => {
@@ -84,7 +84,7 @@ impl Dir {
         }
     }
 
-    pub fn enter(&self, name: &OsStr) -> io::Result<Dir> {
+    pub(super) fn enter(&self, name: &OsStr) -> io::Result<Dir> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         match self {
             Dir::Local(fd) => Ok(Dir::Local(Arc::new(rustix::fs::openat(fd, name, flags, Mode::empty())?))),
@@ -93,7 +93,7 @@ impl Dir {
     }
 
     /// Creates a file with the permissions `mode`, less the umask unless they are to be `exact`.
-    pub fn create(&self, name: &OsStr, mode: u32, exact: bool) -> io::Result<Box<dyn Output>> {
+    pub(super) fn create(&self, name: &OsStr, mode: u32, exact: bool) -> io::Result<Box<dyn Output>> {
         match self {
             Dir::Local(fd) => {
                 let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -109,7 +109,7 @@ impl Dir {
         }
     }
 
-    pub fn symlink(&self, target: &Path, name: &OsStr) -> io::Result<()> {
+    pub(super) fn symlink(&self, target: &Path, name: &OsStr) -> io::Result<()> {
         match self {
             Dir::Local(fd) => Ok(rustix::fs::symlinkat(target, fd, name)?),
             Dir::Nexus(fs) => fs.symlink(target, name),
@@ -132,11 +132,11 @@ impl Dir {
 }
 
 /// A file under a temporary name. It is removed unless it is published. Only one exists at a time.
-pub struct Unfinished(());
+pub(crate) struct Unfinished(());
 
 impl Unfinished {
     /// Calls `create` with an unused name in `dir`.
-    pub fn create<T>(dir: &Dir, create: impl FnOnce(&OsStr) -> io::Result<T>) -> io::Result<(Unfinished, T)> {
+    pub(super) fn create<T>(dir: &Dir, create: impl FnOnce(&OsStr) -> io::Result<T>) -> io::Result<(Unfinished, T)> {
         let name = OsString::from(format!(".nexus-cp-{:016x}", RandomState::new().hash_one(0)));
         let (unfinished, mut slot) = (Unfinished(()), UNFINISHED.lock());
         let created = create(&slot.insert((dir.clone(), name)).1);
@@ -145,7 +145,7 @@ impl Unfinished {
     }
 
     /// Gives the file its name, in place of any that has it.
-    pub fn publish(self, name: &OsStr) -> io::Result<()> {
+    pub(super) fn publish(self, name: &OsStr) -> io::Result<()> {
         let mut slot = UNFINISHED.lock();
         let renamed = slot.iter().try_for_each(|(dir, temporary)| dir.rename(temporary, name));
         slot.take_if(|_| renamed.is_ok());
@@ -163,7 +163,7 @@ impl Drop for Unfinished {
 
 /// Makes SIGINT and SIGTERM remove the unfinished file before they end the process. A second signal ends it at once,
 /// because the removal may wait for a server.
-pub fn clean_up_on_signal() -> io::Result<()> {
+pub(super) fn clean_up_on_signal() -> io::Result<()> {
     on_signal(|| {
         // Stays locked, so that no further file is created or published.
         let slot = UNFINISHED.lock();
@@ -175,7 +175,7 @@ pub fn clean_up_on_signal() -> io::Result<()> {
 }
 
 /// Makes the first SIGINT or SIGTERM call `prepare` before it ends the process. The result is never dropped.
-pub fn on_signal<T: 'static>(prepare: fn() -> T) -> io::Result<()> {
+pub(super) fn on_signal<T: 'static>(prepare: fn() -> T) -> io::Result<()> {
     let is_ending = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
         signal_hook::flag::register_conditional_default(signal, is_ending.clone())?;

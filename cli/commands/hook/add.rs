@@ -26,7 +26,7 @@ const COMMAND_FLAGS: [&str; 7] = ["agent", "read", "write", "hide", "read_only",
 
 #[derive(Args, Debug, Clone)]
 #[command(override_usage = USAGE, group(ArgGroup::new("handler").required(true).args(["deny_if", "webhook", "command"])))]
-pub struct AddArgs {
+pub(crate) struct AddArgs {
     /// The hook's name
     name: String,
     /// When it runs: pre- or post- with open, create, delete, rename, setattr or merge, or closed
@@ -64,7 +64,7 @@ pub struct AddArgs {
     command: Vec<OsString>,
 }
 
-pub fn run(mount: &MountFlag, args: &AddArgs) -> CommandResult {
+pub(super) fn run(mount: &MountFlag, args: &AddArgs) -> CommandResult {
     let (literal, glob) = split(&args.path)?;
     let (volume, RawPath(base)) = mount.locate(&literal)?;
     // Symbolic links and the current directory bring in names that the user has not typed.

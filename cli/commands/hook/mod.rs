@@ -54,7 +54,7 @@ The handler really runs, but the operation does not happen. The exit status is 1
 /// Guard and observe file operations and merges
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct HookArgs {
+pub(crate) struct HookArgs {
     #[command(subcommand)]
     command: HookCommand,
     #[command(flatten)]
@@ -117,7 +117,7 @@ struct TestArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &HookArgs) -> CommandResult {
+pub(super) fn run(args: &HookArgs) -> CommandResult {
     match &args.command {
         HookCommand::Add(add) => add::run(&args.mount, add),
         HookCommand::Ls { format } => {

@@ -23,7 +23,7 @@ Examples:
 /// Manage groups and their members
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct GroupArgs {
+pub(crate) struct GroupArgs {
     #[command(subcommand)]
     command: GroupCommand,
     #[command(flatten)]
@@ -65,7 +65,7 @@ enum GroupCommand {
 }
 
 /// Runs the command.
-pub fn run(args: &GroupArgs) -> CommandResult {
+pub(crate) fn run(args: &GroupArgs) -> CommandResult {
     let volume = args.mount.volume()?;
     let (done, request) = match args.command.clone() {
         GroupCommand::Add { group, members } if members.is_empty() => {

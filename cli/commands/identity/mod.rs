@@ -1,7 +1,7 @@
 //! The commands about who someone is: users, groups, tokens and OpenID Connect providers.
 
-pub mod group;
-pub mod oidc;
-pub mod token;
-pub mod user;
-pub mod whoami;
+pub(super) mod group;
+pub(super) mod oidc;
+pub(super) mod token;
+pub(super) mod user;
+pub(super) mod whoami;

@@ -20,7 +20,7 @@ A provider's token is accepted only if its subject is linked to a user.";
 /// Add, list and remove OpenID Connect providers
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct OidcArgs {
+pub(crate) struct OidcArgs {
     #[command(subcommand)]
     command: OidcCommand,
     #[command(flatten)]
@@ -84,7 +84,7 @@ fn pair(text: &str) -> CodedResult<(String, String)> {
 }
 
 /// Runs the command.
-pub fn run(args: &OidcArgs) -> CommandResult {
+pub(crate) fn run(args: &OidcArgs) -> CommandResult {
     let volume = args.mount.volume()?;
     let (done, request) = match args.command.clone() {
         OidcCommand::Add { name, issuer, audience, jwks_url } => (

@@ -47,7 +47,7 @@ A longer --ttl is cut to the limit. It does not bind admins, nor shorten the tok
 /// Create, list and revoke API tokens
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct TokenArgs {
+pub(crate) struct TokenArgs {
     #[command(subcommand)]
     command: TokenCommand,
     #[command(flatten)]
@@ -110,7 +110,7 @@ struct ListedToken<'a> {
 }
 
 /// Runs the command.
-pub fn run(args: &TokenArgs) -> CommandResult {
+pub(crate) fn run(args: &TokenArgs) -> CommandResult {
     let volume = args.mount.volume()?;
     match args.command.clone() {
         TokenCommand::Create { principal, ttl, branch, label, no_pin, format } => {

@@ -29,7 +29,7 @@ A new user has the level agent unless --level is given, and no rights on any fil
 /// Add, change, list and remove users
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct UserArgs {
+pub(crate) struct UserArgs {
     #[command(subcommand)]
     command: UserCommand,
     #[command(flatten)]
@@ -77,7 +77,7 @@ struct Account {
 }
 
 /// Runs the command.
-pub fn run(args: &UserArgs) -> CommandResult {
+pub(crate) fn run(args: &UserArgs) -> CommandResult {
     let volume = args.mount.volume()?;
     let (done, request) = match args.command.clone() {
         UserCommand::Add(Account { name, level, uid, oidc }) => {

@@ -11,7 +11,7 @@ use crate::services::MountFlag;
 /// Show your principal and privilege level
 #[derive(Args, Debug, Clone)]
 #[command(after_help = "Examples:\n  nexus-fuse whoami")]
-pub struct WhoamiArgs {
+pub(crate) struct WhoamiArgs {
     #[command(flatten)]
     mount: MountFlag,
     #[command(flatten)]
@@ -19,7 +19,7 @@ pub struct WhoamiArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &WhoamiArgs) -> CommandResult {
+pub(crate) fn run(args: &WhoamiArgs) -> CommandResult {
     let calls::Identity { principal, level } = args.mount.volume()?.call(calls::who_am_i())?;
     args.format.print(&[format!("{principal} ({level})")], &json!({ "principal": principal, "level": level }))
 }

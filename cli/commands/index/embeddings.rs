@@ -26,7 +26,7 @@ the model, all files are embedded again.";
 /// Show or set the embeddings endpoint, which semantic search needs
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct EmbeddingsArgs {
+pub(crate) struct EmbeddingsArgs {
     /// The URL of a server with OpenAI's embeddings API
     #[arg(long, requires = "model")]
     url: Option<String>,
@@ -50,7 +50,7 @@ pub struct EmbeddingsArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &EmbeddingsArgs, volume: &Volume) -> CommandResult {
+pub(super) fn run(args: &EmbeddingsArgs, volume: &Volume) -> CommandResult {
     let file = args.key_file.as_ref().map(std::path::absolute).transpose()?;
     let key = file.map(RawPath).map(KeySource::File).or(args.key_env.clone().map(KeySource::Variable));
     let endpoint = args.url.clone().zip(args.model.clone());

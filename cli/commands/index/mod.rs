@@ -47,7 +47,7 @@ It compares the indexes with their files, so it also covers files that are still
 /// Keep the text files of directories searchable
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct IndexArgs {
+pub(crate) struct IndexArgs {
     #[command(subcommand)]
     command: IndexCommand,
     #[command(flatten)]
@@ -99,7 +99,7 @@ enum IndexCommand {
 }
 
 /// Runs the command.
-pub fn run(args: &IndexArgs) -> CommandResult {
+pub(super) fn run(args: &IndexArgs) -> CommandResult {
     match &args.command {
         IndexCommand::Add { dir, no_wait, format } => {
             let (volume, dir) = args.mount.locate(dir)?;
@@ -121,7 +121,7 @@ pub fn run(args: &IndexArgs) -> CommandResult {
 }
 
 /// Finds the volume of a command that may name a directory.
-pub fn locate(mount: &MountFlag, dir: Option<&Path>) -> CodedResult<(Volume, Option<RawPath>)> {
+pub(super) fn locate(mount: &MountFlag, dir: Option<&Path>) -> CodedResult<(Volume, Option<RawPath>)> {
     match dir {
         Some(dir) => mount.locate(dir).map(|(volume, dir)| (volume, Some(dir))),
         None => mount.volume().map(|volume| (volume, None)),

@@ -18,7 +18,7 @@ use crate::exit::CommandResult;
 use crate::output::{Format, check_status, duration, field, report};
 use crate::services::MountFlag;
 
-pub use self::spec::SpecArgs;
+pub(crate) use self::spec::SpecArgs;
 
 /// The exit status of `job wait` when its time is up, as that of timeout(1).
 const TIMED_OUT: u8 = 124;
@@ -63,7 +63,7 @@ Only --slots is a setting of this node. The others apply to all nodes that share
 /// Submit, inspect, cancel and repeat jobs
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct JobArgs {
+pub(crate) struct JobArgs {
     #[command(subcommand)]
     command: JobCommand,
     #[command(flatten)]
@@ -181,7 +181,7 @@ struct ConfigArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &JobArgs) -> CommandResult {
+pub(super) fn run(args: &JobArgs) -> CommandResult {
     let volume = || args.mount.volume();
     match &args.command {
         JobCommand::Submit { key, then, spec } => {

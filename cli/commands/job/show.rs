@@ -20,7 +20,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
 /// How many digits of a digest are shown.
 const DIGITS: usize = 12;
 
-pub fn list(volume: &Volume, state: Option<JobState>, limit: u64, format: Format) -> CommandResult {
+pub(super) fn list(volume: &Volume, state: Option<JobState>, limit: u64, format: Format) -> CommandResult {
     let mut jobs = Vec::<JobInfo>::new();
     while (jobs.len() as u64) < limit {
         let page = volume.call(calls::list_jobs(state, jobs.last().map(|job| job.id), limit - jobs.len() as u64))?;
@@ -50,7 +50,7 @@ pub fn list(volume: &Volume, state: Option<JobState>, limit: u64, format: Format
     format.print(&lines, &jobs)
 }
 
-pub fn describe(job: &JobInfo) -> Vec<String> {
+pub(super) fn describe(job: &JobInfo) -> Vec<String> {
     let state = match job.ready_ms {
         Some(ready_ms) if !job.attempts.is_empty() => format!("queued, next attempt from {}", time(ready_ms / 1000)),
         _ if job.is_cancelling => "running, being cancelled".to_owned(),
@@ -90,7 +90,7 @@ fn attempt_line(attempt: &AttemptInfo) -> String {
 }
 
 /// Prints the output of an attempt. On a terminal, control characters are escaped.
-pub fn logs(volume: &Volume, id: u64, mut attempt: Option<u64>, follow: bool, format: Format) -> CommandResult {
+pub(super) fn logs(volume: &Volume, id: u64, mut attempt: Option<u64>, follow: bool, format: Format) -> CommandResult {
     let (mut next, mut stdout) = (0, std::io::stdout());
     loop {
         let calls::Output { attempt: number, offset, bytes: Blob(bytes), is_complete } =

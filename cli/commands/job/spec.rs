@@ -15,7 +15,7 @@ use crate::confined::{EnvArgs, RightsArgs};
 use crate::endpoint;
 
 #[derive(Args, Debug, Clone)]
-pub struct SpecArgs {
+pub(crate) struct SpecArgs {
     #[command(flatten)]
     rights: RightsArgs,
     #[command(flatten)]
@@ -44,7 +44,7 @@ pub struct SpecArgs {
 
 impl SpecArgs {
     /// Resolves the paths, and reads the script and the manifest.
-    pub fn spec(&self) -> CodedResult<JobSpec> {
+    pub(crate) fn spec(&self) -> CodedResult<JobSpec> {
         if self.rights.containment.no_network && !self.secrets.secret.is_empty() {
             return Err(error!(InvalidInput, "--secret needs its host, which --no-network denies"));
         }

@@ -7,7 +7,7 @@ use nexus_services::api::Event;
 
 /// What happened to a path.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Kind {
+pub(crate) enum Kind {
     Created,
     Modified,
     Deleted,
@@ -26,7 +26,7 @@ struct File {
 
 /// Follows files through renames, so that a temporary file leaves no trace and a replaced one counts as modified.
 #[derive(Debug, Default)]
-pub struct Changes {
+pub(crate) struct Changes {
     /// By current path.
     files: BTreeMap<PathBuf, File>,
     /// By path before the first event.
@@ -38,7 +38,7 @@ pub struct Changes {
 
 impl Changes {
     /// Applies the next event.
-    pub fn add(&mut self, event: &Event) {
+    pub(super) fn add(&mut self, event: &Event) {
         let Some(path) = event.path.as_ref().map(|path| path.0.as_path()) else { return };
         match (event.op.as_str(), event.target.as_ref().map(|target| target.0.as_path())) {
             ("create" | "mkdir" | "symlink" | "link", _) => drop(self.files.insert(path.into(), File::default())),
@@ -65,7 +65,7 @@ impl Changes {
     }
 
     /// The net effect: what happened, to which path, and the destination of a rename.
-    pub fn finish(mut self) -> Vec<(Kind, PathBuf, Option<PathBuf>)> {
+    pub(super) fn finish(mut self) -> Vec<(Kind, PathBuf, Option<PathBuf>)> {
         let mut net = Vec::new();
         for (path, file) in &self.files {
             let place = self.origin_by_parent(path);

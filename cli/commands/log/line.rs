@@ -11,14 +11,14 @@ use nexus_mount::daemon::logger::rfc3339;
 const SECOND_NS: i64 = 1_000_000_000;
 
 /// The line of an event, with the member of a zone that has made its change.
-pub fn event(event: &Event, member: Option<&str>, format: Format) -> String {
+pub(super) fn event(event: &Event, member: Option<&str>, format: Format) -> String {
     let (sec, nsec) = (event.time_ns.div_euclid(SECOND_NS), event.time_ns.rem_euclid(SECOND_NS) as u32);
     let time = rfc3339(Timestamp { sec, nsec });
     if format.json { escape_json(&cloud_event(event, member, &time).to_string()) } else { text(event, member, &time) }
 }
 
 /// The line that stands for `events` that retention has removed after the cursor `after`.
-pub fn missed(after: u64, events: u64, format: Format) -> String {
+pub(super) fn missed(after: u64, events: u64, format: Format) -> String {
     if !format.json {
         return format!("{after}  missed  retention has removed {} after this cursor", count(events, "event"));
     }

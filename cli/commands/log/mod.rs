@@ -54,7 +54,7 @@ The log starts when the event-log service is loaded. Reads through the owner's m
         .multiple(true),
     group = ArgGroup::new("configuring").args(["retention", "spool", "fold_reads", "settings"]).multiple(true).conflicts_with("reading")
 )]
-pub struct LogArgs {
+pub(crate) struct LogArgs {
     /// Only the events of this agent and its sub-agents
     #[arg(long, value_name = "NAME", value_parser = agent_name)]
     agent: Option<String>,
@@ -137,7 +137,7 @@ impl LogArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &LogArgs) -> CommandResult {
+pub(super) fn run(args: &LogArgs) -> CommandResult {
     let filter = args.filter()?;
     let located =
         args.run.as_ref().map(|run| run.locate(filter.path.as_ref().map(|path| path.0.as_path()))).transpose()?;

@@ -20,7 +20,7 @@ use crate::services::ask_about_members;
 const WAIT_MS: u64 = 2000;
 
 /// A position in the filtered log of a volume.
-pub struct Reader {
+pub(crate) struct Reader {
     pub volume: Volume,
     pub filter: LogFilter,
     /// The cursor. `None` is before the oldest event.
@@ -31,14 +31,14 @@ pub struct Reader {
 
 impl Reader {
     /// Moves to the end of the log, and says on standard error that later events will be seen.
-    pub fn skip_to_end(&mut self) -> CodedResult<()> {
+    pub(super) fn skip_to_end(&mut self) -> CodedResult<()> {
         let end = self.advance(calls::log_end())?.next;
         warn(&format!("following the log after event {end}"));
         Ok(())
     }
 
     /// Prints the events up to the end of the log, or with `follow`, until the output is closed.
-    pub fn print(&mut self, follow: bool, format: Format) -> CommandResult {
+    pub(super) fn print(&mut self, follow: bool, format: Format) -> CommandResult {
         let mut out = std::io::stdout().lock();
         loop {
             let after = self.after;
@@ -62,7 +62,7 @@ impl Reader {
     }
 
     /// Prints a summary of the events up to the end of the log.
-    pub fn summarise(&mut self, format: Format) -> CommandResult {
+    pub(super) fn summarise(&mut self, format: Format) -> CommandResult {
         let mut tally = Tally::default();
         loop {
             let page = self.next(0)?;

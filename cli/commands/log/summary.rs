@@ -17,7 +17,7 @@ const MAX_COUNTS: usize = 60;
 
 /// A summary in the making.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub(crate) struct Tally {
     /// By principal and operation.
     counts: BTreeMap<(String, String), u64>,
     /// By branch.
@@ -29,7 +29,7 @@ pub struct Tally {
 
 /// What a part of the log amounts to.
 #[derive(Debug, Default, Serialize)]
-pub struct Summary {
+pub(crate) struct Summary {
     events: u64,
     missed: u64,
     last_gap: Option<i64>,
@@ -60,7 +60,7 @@ struct Entry {
 
 impl Tally {
     /// Adds the next page of the log.
-    pub fn add(&mut self, page: &EventPage) {
+    pub(super) fn add(&mut self, page: &EventPage) {
         self.missed += page.missed;
         for event in &page.events {
             if event.op == "gap" {
@@ -72,7 +72,7 @@ impl Tally {
     }
 
     /// The summary of all pages.
-    pub fn finish(self) -> Summary {
+    pub(super) fn finish(self) -> Summary {
         let (events, missed, last_gap) = (self.counts.values().sum(), self.missed, self.last_gap);
         let mut summary = Summary { events, missed, last_gap, ..Summary::default() };
         summary.counts.extend(self.counts.into_iter().map(|((principal, op), events)| Count { principal, op, events }));
@@ -95,7 +95,7 @@ impl Tally {
 
 impl Summary {
     /// The summary as text of bounded length.
-    pub fn lines(&self) -> Vec<String> {
+    pub(super) fn lines(&self) -> Vec<String> {
         let mut lines = vec![count(self.events, "event")];
         if self.missed > 0 {
             lines.push(format!("incomplete: retention has removed {}", count(self.missed, "event")));

@@ -19,7 +19,7 @@ use nexus_services::api::{self, LogFilter};
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A daemon, as one user or agent reaches it.
-pub struct Daemon {
+pub(crate) struct Daemon {
     client: Client,
     principal: String,
     /// The branch or snapshot that is served in place of the live files, which the daemon's requests are about.
@@ -28,7 +28,7 @@ pub struct Daemon {
 
 impl Daemon {
     /// Refuses the volume's owner, who has no view. Leaving out a flag must not expose the whole volume.
-    pub fn new(endpoint: Endpoint) -> Result<Daemon, Refusal> {
+    pub(super) fn new(endpoint: Endpoint) -> Result<Daemon, Refusal> {
         let client = Client::of_endpoint(endpoint);
         match identify(&client)? {
             principal if principal.contains(':') => Ok(Daemon { client, principal, workspace: None }),

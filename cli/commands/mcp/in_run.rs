@@ -17,12 +17,12 @@ use crate::exit::CommandResult;
 use crate::output::warn;
 
 /// The path of the run's view, if this process is in a run.
-pub fn view() -> Option<PathBuf> {
+pub(super) fn view() -> Option<PathBuf> {
     table::mount_at(Path::new("/dev")).ok()?.filter(|entry| entry.source == nexus_sandbox::MOUNT_SOURCE)?;
     Some(table::nexus_mounts().ok()?.pop()?.target)
 }
 
-pub fn serve(args: &McpArgs, view: PathBuf) -> CommandResult {
+pub(super) fn serve(args: &McpArgs, view: PathBuf) -> CommandResult {
     if args.http.is_some() {
         return Err(error!(Unsupported, "inside a run, no token can be checked").hint("leave out --http"));
     }

@@ -38,7 +38,7 @@ Examples:
 /// Inside `run`, it serves that run's files.
 #[derive(clap::Args, Debug)]
 #[command(after_help = HELP)]
-pub struct McpArgs {
+pub(crate) struct McpArgs {
     /// Serve only these directories, given from the volume's root or on its mount [default: the whole view]
     #[arg(value_name = "DIR", value_parser = directory)]
     dirs: Vec<PathBuf>,
@@ -76,7 +76,7 @@ fn host(text: &str) -> CodedResult<String> {
     }
 }
 
-pub fn run(args: &McpArgs) -> CommandResult {
+pub(super) fn run(args: &McpArgs) -> CommandResult {
     if let Some(view) = in_run::view().filter(|_| !connect::has_server() && args.workspace.get().is_none()) {
         return in_run::serve(args, view);
     }

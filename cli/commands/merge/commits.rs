@@ -12,7 +12,7 @@ use crate::progress::Progress;
 /// How many digits of a commit's id are shown.
 const SHORT_ID_DIGITS: usize = 12;
 
-pub fn run(volume: &Volume, branch: &str, dry_run: bool, format: Format) -> CommandResult {
+pub(super) fn run(volume: &Volume, branch: &str, dry_run: bool, format: Format) -> CommandResult {
     let calls::Commits { refs, copied } =
         Progress::during("copying commits", || volume.call(calls::merge_commits(branch.to_owned(), dry_run)))?;
     let name = printable(branch);
@@ -36,7 +36,7 @@ pub fn run(volume: &Volume, branch: &str, dry_run: bool, format: Format) -> Comm
 }
 
 /// Says on standard error that a merge of files has left out commits.
-pub fn warn_of_commits(branch: &str, commits: &[CommitStatus], has_merged_files: bool) {
+pub(super) fn warn_of_commits(branch: &str, commits: &[CommitStatus], has_merged_files: bool) {
     if commits.is_empty() {
         return;
     }

@@ -35,7 +35,7 @@ In a tracked directory, paths change one after another, and `undo` takes the mer
 /// Apply the changes of a branch to the directory that it was made from
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct MergeArgs {
+pub(crate) struct MergeArgs {
     /// The branch
     name: String,
     /// Merge only these paths. Outside the directory and the branch, a relative path starts at their top
@@ -70,7 +70,7 @@ pub struct MergeArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &MergeArgs) -> CommandResult {
+pub(super) fn run(args: &MergeArgs) -> CommandResult {
     let volume = args.common.volume(hints([], &args.paths))?;
     if !args.dry_run {
         volume.check_writable()?;

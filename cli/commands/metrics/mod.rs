@@ -27,7 +27,7 @@ timer, and let node_exporter's textfile collector read it.";
 /// Print metrics in the Prometheus text format
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, mut_arg("target", all_mounts_by_default))]
-pub struct MetricsArgs {
+pub(crate) struct MetricsArgs {
     #[command(flatten)]
     volume: VolumeSelector,
     /// Write to this file, replacing it atomically
@@ -38,7 +38,7 @@ pub struct MetricsArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &MetricsArgs) -> CommandResult {
+pub(super) fn run(args: &MetricsArgs) -> CommandResult {
     let volumes = query_all(args.volume.name())?;
     match volumes.first().filter(|_| args.volume.name().is_some()) {
         Some(VolumeState::NotMounted { name }) => return Err(error!(NotMounted, "{name} is not mounted")),

@@ -42,7 +42,7 @@ pub(super) struct BackupFlags {
 
 /// Which arguments of `mount` were given, so that a remote mount can refuse those that it would ignore.
 #[derive(Debug, Clone, Default)]
-pub struct RemoteArgs {
+pub(crate) struct RemoteArgs {
     given: Vec<String>,
     /// These are here because a new field of [`MountArgs`] would break the programs that construct it.
     pub(super) backup: BackupFlags,
@@ -73,12 +73,12 @@ impl Args for RemoteArgs {
 }
 
 impl RemoteArgs {
-    pub fn check(&self) -> CodedResult<()> {
+    pub(super) fn check(&self) -> CodedResult<()> {
         self.check_only(&APPLICABLE, "a remote mount")
     }
 
     /// Refuses all arguments but those with these ids, which apply to a `kind` of mount.
-    pub fn check_only(&self, applicable: &[&str], kind: &str) -> CodedResult<()> {
+    pub(super) fn check_only(&self, applicable: &[&str], kind: &str) -> CodedResult<()> {
         let is_refused = |id: &str| !applicable.contains(&id) && self.given.iter().any(|given| given == id);
         let command = MountArgs::augment_args(clap::Command::new(PROGRAM));
         match command.get_arguments().find(|arg| is_refused(arg.get_id().as_str())).and_then(clap::Arg::get_long) {
@@ -121,7 +121,7 @@ In /etc/fstab, with the mount helper installed:
   hub:7421  /mnt/team  fuse.nexus  token_file=/etc/nexus/team.token,_netdev  0  0";
 
 /// The mount options and their meanings, for `--help` and the reference page.
-pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
+pub(crate) const MOUNT_OPTIONS: &[(&str, &str)] = &[
     (
         "ro, rw",
         "Read-only or writable. ro also rejects place, migrate, share, store add and store rm. The data directory \
@@ -222,7 +222,7 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
 ];
 
 /// The help of `-o` in `--help`. The short `-h` leaves the list out.
-pub fn options_help() -> String {
+pub(super) fn options_help() -> String {
     let options = MOUNT_OPTIONS.iter().map(|(names, meaning)| format!("\n\n{names}\n    {meaning}"));
     format!("Mount options, comma-separated:{}", options.collect::<String>())
 }
@@ -230,7 +230,7 @@ pub fn options_help() -> String {
 /// Mount a volume, creating it and the mount point if needed
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
-pub struct MountArgs {
+pub(crate) struct MountArgs {
     /// Which arguments were given. It must come first, because clap removes each argument as it fills a field.
     #[command(flatten)]
     pub remote: RemoteArgs,
@@ -282,13 +282,13 @@ pub struct MountArgs {
     pub daemon: Option<String>,
 }
 
-pub fn parse_advertise(text: &str) -> CodedResult<String> {
+pub(crate) fn parse_advertise(text: &str) -> CodedResult<String> {
     HostPort::of_peer(text).map(|address| address.to_string()).or_code(ErrorCode::InvalidInput)
 }
 
 impl MountArgs {
     /// All mount options, comma-separated.
-    pub fn all_options(&self) -> String {
+    pub(super) fn all_options(&self) -> String {
         let mut options = self.options.clone();
         options.extend(self.transport.map(|choice| format!("transport={choice}")));
         options.extend(self.listen.map(|address| format!("listen={address}")));
@@ -300,7 +300,7 @@ impl MountArgs {
     }
 
     /// The settings that these flags give.
-    pub fn settings(&self) -> nexus::Result<Settings> {
+    pub(crate) fn settings(&self) -> nexus::Result<Settings> {
         let options = Some(self.all_options()).filter(|options| !options.is_empty());
         Ok(Settings { options, shared_socket: self.shared_socket.clone(), ..self.volume.settings()? })
     }

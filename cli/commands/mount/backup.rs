@@ -37,7 +37,7 @@ const APPLICABLE: &[&str] = &[
     "store_download_limit",
 ];
 
-pub fn run(args: &MountArgs, url: &StoreUrl) -> CommandResult {
+pub(super) fn run(args: &MountArgs, url: &StoreUrl) -> CommandResult {
     args.remote.check_only(APPLICABLE, "a backup")?;
     let options = args.all_options();
     let parsed = parse(&options)?;

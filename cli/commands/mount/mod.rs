@@ -1,6 +1,6 @@
 //! `nexus-fuse mount`, and the `mount.fuse.nexus` helper that mount(8) calls.
 
-pub mod args;
+pub(crate) mod args;
 mod backup;
 mod remote;
 
@@ -26,16 +26,16 @@ use crate::output::{field, shell_word, warn};
 use crate::progress::Progress;
 use crate::volume_args::VolumeArgs;
 
-pub use args::MountArgs;
-pub use remote::daemon_plan as remote_plan;
+pub(crate) use args::MountArgs;
+pub(crate) use remote::daemon_plan as remote_plan;
 
 /// The daemon applies new options immediately, so this is generous.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The flags that `mount -h` lists.
-pub const COMMON_FLAGS: &[&str] =
+pub(crate) const COMMON_FLAGS: &[&str] =
     &["volume", "data", "options", "foreground", "store", "endpoint", "region", "store-key", "server", "token-file"];
-pub const SHORT_HELP: &str = "\
+pub(crate) const SHORT_HELP: &str = "\
 Examples:
   nexus-fuse mount /mnt/nexus                     # the default volume
   nexus-fuse mount /mnt/far --volume far --store s3://bucket/prefix --region eu-west-1
@@ -44,7 +44,7 @@ Examples:
 `nexus-fuse mount --help` lists all flags.";
 
 /// Runs the command.
-pub fn run(args: &MountArgs) -> CommandResult {
+pub(super) fn run(args: &MountArgs) -> CommandResult {
     if let Some(url) = &args.remote.backup.from {
         return backup::run(args, url);
     }
@@ -95,7 +95,7 @@ fn start_supervised(plan: &Plan) -> CodedResult<Ready> {
 }
 
 /// Runs as the helper of mount(8).
-pub fn run_helper(call: &MountCall) -> CodedResult<()> {
+pub(crate) fn run_helper(call: &MountCall) -> CodedResult<()> {
     if let Some(namespace) = &call.namespace {
         enter_namespace(namespace)?;
     }
@@ -293,7 +293,7 @@ pub(super) fn configure(flags: Settings, file: Option<&Path>, is_daemon: bool) -
 }
 
 /// Resolves and validates all settings, without changing anything on disk.
-pub fn plan(args: &MountArgs) -> CodedResult<Plan> {
+pub(crate) fn plan(args: &MountArgs) -> CodedResult<Plan> {
     let flags = args.settings()?;
     let environment = Environment::of_process();
     let (mut config, extras) = configure(flags, args.volume.config.as_deref(), args.daemon.is_some())?;
@@ -345,7 +345,7 @@ fn source(args: &MountArgs, config: &Config, environment: &Environment) -> Strin
 
 /// Changes the options of an existing mount. Linux turns read-only before the daemon does, and writable after it, so
 /// that it never accepts a write that the daemon would reject.
-pub fn remount(target: &Path, options: &str) -> CodedResult<()> {
+pub(super) fn remount(target: &Path, options: &str) -> CodedResult<()> {
     let parsed = parse(options)?;
 
     let Some(volume) = find::by_mount_point(target)? else {

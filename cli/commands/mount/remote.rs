@@ -20,14 +20,14 @@ use crate::output::{field, shell_word};
 use crate::progress::Progress;
 
 /// Runs `mount` if it is for a server.
-pub fn run(args: &MountArgs) -> Option<CommandResult> {
+pub(super) fn run(args: &MountArgs) -> Option<CommandResult> {
     let flags = server_flags();
     let has_flags = !flags.server.is_empty() || flags.token_file.is_some() || flags.tls_ca.is_some();
     (has_flags || is_for_remote(&args.target, &args.all_options())).then(|| mount(args, flags))
 }
 
 /// Runs the helper of mount(8) if it is for a server.
-pub fn run_helper(call: &MountCall) -> Option<CodedResult<()>> {
+pub(super) fn run_helper(call: &MountCall) -> Option<CodedResult<()>> {
     is_for_remote(&call.target, &call.options).then(|| mount_for_helper(call))
 }
 
@@ -131,7 +131,7 @@ fn start(plan: &Plan, flags: &[&str]) -> CodedResult<Ready> {
 }
 
 /// The plan of a daemon that [`remote::command`] describes.
-pub fn daemon_plan(args: &MountArgs, flags: &ServerFlags) -> CodedResult<Plan> {
+pub(crate) fn daemon_plan(args: &MountArgs, flags: &ServerFlags) -> CodedResult<Plan> {
     let list = args.all_options();
     // The command has refused unknown options, unless it was told to skip them.
     let options = RemoteOptions { token_file: None, ..RemoteOptions::parse(&list, true)? };

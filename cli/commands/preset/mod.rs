@@ -27,7 +27,7 @@ preset extends that, and base.toml extends all of them. Presets are never looked
 /// List the presets of `run`, and manage what they keep
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct PresetArgs {
+pub(crate) struct PresetArgs {
     #[command(subcommand)]
     action: Action,
 }
@@ -76,7 +76,7 @@ struct Listed {
 }
 
 /// Runs the command.
-pub fn run(args: &PresetArgs) -> CommandResult {
+pub(super) fn run(args: &PresetArgs) -> CommandResult {
     match &args.action {
         Action::Ls { format } => {
             let describe = |name: String| {

@@ -38,7 +38,7 @@ Examples:
 /// Limit the size and the number of files of a directory or branch
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct QuotaArgs {
+pub(crate) struct QuotaArgs {
     #[command(subcommand)]
     command: QuotaCommand,
 }
@@ -78,7 +78,7 @@ enum QuotaCommand {
 }
 
 /// Runs the command.
-pub fn run(args: &QuotaArgs) -> CommandResult {
+pub(super) fn run(args: &QuotaArgs) -> CommandResult {
     match &args.command {
         QuotaCommand::Set { dir, size, inodes, common } => {
             let (volume, dir) = common.directory(dir)?;

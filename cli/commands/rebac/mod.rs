@@ -23,7 +23,7 @@ a slash or a dot.";
 /// Change, query and test the authorization model
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct RebacArgs {
+pub(crate) struct RebacArgs {
     #[command(subcommand)]
     command: RebacCommand,
     #[command(flatten)]
@@ -39,7 +39,7 @@ enum RebacCommand {
 }
 
 /// Runs the command.
-pub fn run(args: &RebacArgs) -> CommandResult {
+pub(super) fn run(args: &RebacArgs) -> CommandResult {
     match &args.command {
         RebacCommand::Model(model) => model::run(model, &args.mount),
         RebacCommand::Test(test) => test::run(test),

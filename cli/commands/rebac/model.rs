@@ -28,7 +28,7 @@ must keep `member`.";
 /// Print or replace the authorization model
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct ModelArgs {
+pub(crate) struct ModelArgs {
     /// Replace the model with the one in this file
     #[arg(long, value_name = "FILE")]
     set: Option<PathBuf>,
@@ -38,7 +38,7 @@ pub struct ModelArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &ModelArgs, mount: &MountFlag) -> CommandResult {
+pub(super) fn run(args: &ModelArgs, mount: &MountFlag) -> CommandResult {
     let load = |file| read(file).with_context(|| format!("cannot use the model {}", printable(file)));
     let text = args.set.as_deref().map(load).transpose()?;
     let volume = mount.volume()?;

@@ -20,7 +20,7 @@ invalid counts as one failure. The exit status is 1 if anything failed.";
 /// Run the tests in store files of OpenFGA's CLI
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct TestArgs {
+pub(crate) struct TestArgs {
     /// The store files, such as model.fga.yaml
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
@@ -29,7 +29,7 @@ pub struct TestArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &TestArgs) -> CommandResult {
+pub(super) fn run(args: &TestArgs) -> CommandResult {
     let (mut passed, mut failures, mut errors) = (0, Vec::new(), Vec::new());
     for file in &args.files {
         match nexus_rebac::run_store_file(file) {

@@ -33,7 +33,7 @@ Examples:
   nexus-fuse rebac list-users file:/mnt/nexus/deals can_read 'group#member'";
 
 #[derive(Subcommand, Debug, Clone)]
-pub enum TupleCommand {
+pub(crate) enum TupleCommand {
     /// Add a tuple
     #[command(after_help = "Examples:\n  nexus-fuse rebac write user:bob member project:apollo")]
     Write {
@@ -82,7 +82,7 @@ pub enum TupleCommand {
 }
 
 #[derive(Args, Debug, Clone)]
-pub struct TupleArgs {
+pub(crate) struct TupleArgs {
     /// Such as user:bob or group:legal#member
     user: String,
     /// A relation of the object's type
@@ -92,7 +92,7 @@ pub struct TupleArgs {
 }
 
 #[derive(Args, Debug, Clone)]
-pub struct QueryArgs {
+pub(crate) struct QueryArgs {
     /// Parameters for conditions, as a JSON object
     #[arg(long, value_name = "JSON", value_parser = json_object)]
     context: Option<String>,
@@ -101,7 +101,7 @@ pub struct QueryArgs {
 }
 
 /// Runs the command.
-pub fn run(command: TupleCommand, mount: &MountFlag) -> CommandResult {
+pub(super) fn run(command: TupleCommand, mount: &MountFlag) -> CommandResult {
     let list = |volume: Volume, call: Call<Vec<String>>, format: Format| {
         volume.call(call).and_then(|all| format.print(&all, &all))
     };

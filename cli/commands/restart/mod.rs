@@ -28,7 +28,7 @@ to start, the old one goes on. The mounts must use the transport `device`.";
 /// Replace the daemon of a volume or remote mount without unmounting
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct RestartArgs {
+pub(crate) struct RestartArgs {
     #[command(flatten)]
     volume: VolumeSelector,
     /// The new binary; only for root and the daemon's user [default: the file that is now at the daemon's own path]
@@ -52,7 +52,7 @@ fn timeout(text: &str) -> CodedResult<u32> {
 }
 
 /// Runs the command.
-pub fn run(args: &RestartArgs) -> CommandResult {
+pub(super) fn run(args: &RestartArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
     if volume.is_on_server() {
         return Err(error!(Unsupported, "cannot restart a server from another machine"));

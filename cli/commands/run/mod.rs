@@ -18,7 +18,7 @@ use crate::output::{print_line, print_lines, warn};
 const DEFAULT_EXPIRE_SEC: u64 = 8 * 3600;
 
 /// The flags that `-h` lists.
-pub const COMMON_FLAGS: &[&str] = &[
+pub(crate) const COMMON_FLAGS: &[&str] = &[
     "preset",
     "project",
     "branch",
@@ -32,7 +32,7 @@ pub const COMMON_FLAGS: &[&str] = &[
     "secret",
     "explain",
 ];
-pub const SHORT_HELP: &str = "\
+pub(crate) const SHORT_HELP: &str = "\
 Examples:
   nexus-fuse run --preset claude                 # in this directory; then `diff` and `undo`
   nexus-fuse run --preset shell --read ../shared -- make test
@@ -61,7 +61,7 @@ succeeded but had lost its files.";
 /// Run a command as an agent, confined to a directory or to a view of a volume
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct RunArgs {
+pub(crate) struct RunArgs {
     /// Use the command and rules of this preset, in the current directory. `nexus-fuse preset ls` lists them
     #[arg(long, value_name = "NAME")]
     preset: Option<String>,
@@ -106,7 +106,7 @@ pub struct RunArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &RunArgs) -> CommandResult {
+pub(super) fn run(args: &RunArgs) -> CommandResult {
     let RunArgs {
         preset,
         mut rules,
@@ -147,7 +147,7 @@ pub fn run(args: &RunArgs) -> CommandResult {
 }
 
 /// The exit status for a command's result. An error is reported.
-pub fn exit_code(result: Result<u8, NotStarted>) -> ExitCode {
+pub(super) fn exit_code(result: Result<u8, NotStarted>) -> ExitCode {
     match result {
         Ok(status) => ExitCode::from(status),
         Err(NotStarted { error, status }) => {

@@ -33,7 +33,7 @@ Examples:
   nexus-fuse allow . --forget --publish 8000
 
 It returns once the grants are in effect, which they are until the run ends.")]
-pub struct AllowArgs {
+pub(crate) struct AllowArgs {
     /// The name of a detached sandbox, or the number of a run. For saved grants, also a project's path, such as .
     run: Grantee,
     /// What `run --allow-host` takes
@@ -121,7 +121,7 @@ impl AllowArgs {
 }
 
 /// Runs `allow`.
-pub fn allow(args: &AllowArgs) -> CommandResult {
+pub(crate) fn allow(args: &AllowArgs) -> CommandResult {
     let mut grants = args.grants()?;
     let is_about_saved = args.save || args.forget || args.list;
     let name = match &args.run {

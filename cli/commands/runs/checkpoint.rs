@@ -17,7 +17,7 @@ Examples:
   nexus-fuse diff --run box --since 1
   nexus-fuse undo --run box --to 1
   nexus-fuse checkpoint -m 'upgrade'       # inside a run")]
-pub struct CheckpointArgs {
+pub(crate) struct CheckpointArgs {
     /// The name of a detached sandbox, or the number of a run. Inside a run, leave it out
     #[arg(required = !nexus_run::is_inside())]
     run: Option<RunName>,
@@ -29,7 +29,7 @@ pub struct CheckpointArgs {
 }
 
 /// Runs `checkpoint`.
-pub fn checkpoint(args: &CheckpointArgs) -> CommandResult {
+pub(crate) fn checkpoint(args: &CheckpointArgs) -> CommandResult {
     let label = args.label.as_deref();
     let added = match &args.run {
         None => nexus_run::add_own_checkpoint(label.unwrap_or_default())?,

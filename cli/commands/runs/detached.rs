@@ -30,7 +30,7 @@ Examples:
 
 The commands of a sandbox can run at once, and share its rules, its /tmp and its undo point. If `exec` is
 killed, so is its command. The exit status is the command's, 124 after --timeout, or 125 if it could not start.")]
-pub struct ExecArgs {
+pub(crate) struct ExecArgs {
     /// The sandbox
     #[arg(value_parser = sandbox_name)]
     name: String,
@@ -58,7 +58,7 @@ pub struct ExecArgs {
 }
 
 /// Runs `exec`.
-pub fn exec(args: &ExecArgs) -> CommandResult {
+pub(crate) fn exec(args: &ExecArgs) -> CommandResult {
     let value = |Variable { name, value }: &Variable| {
         Some((name.into(), value.as_ref().map(OsString::from).or_else(|| std::env::var_os(name))?))
     };
@@ -87,7 +87,7 @@ Examples:
 
 Its changes stay, and `diff` and `undo` go on taking --run NAME. A sandbox that has ended already is no error.
 One with the files of a server first sends its changes, and `stop` fails if some of them are lost.")]
-pub struct StopArgs {
+pub(crate) struct StopArgs {
     /// The sandbox
     #[arg(value_parser = sandbox_name)]
     name: String,
@@ -96,7 +96,7 @@ pub struct StopArgs {
 }
 
 /// Runs `stop`.
-pub fn stop(args: &StopArgs) -> CommandResult {
+pub(crate) fn stop(args: &StopArgs) -> CommandResult {
     let Stopped { local, limits_hit, notices } = detached::stop(&args.name)?;
     if let Some(EndedRun { volume, run }) = &local {
         summary::print(volume, run, !args.format.json, summary::Advice::default());
@@ -125,7 +125,7 @@ struct Described {
 }
 
 /// Runs `runs --sandbox`.
-pub fn describe(name: &str, format: Format) -> CommandResult {
+pub(super) fn describe(name: &str, format: Format) -> CommandResult {
     let found = detached::describe(name)?;
     let place = &found.place;
     let mut lines = vec![name.to_owned(), field("State", if found.running { "running" } else { "ended" })];

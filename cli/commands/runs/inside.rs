@@ -6,7 +6,7 @@ use nexus_client::{connect, find};
 use nexus_errors::{CodedError, error};
 
 /// Whether this process is in a run, and has neither been given a daemon nor can have one of its own.
-pub fn is_cut_off() -> bool {
+pub(crate) fn is_cut_off() -> bool {
     nexus_run::is_inside()
         && !connect::has_server()
         && find::shared_socket().is_none()
@@ -15,7 +15,7 @@ pub fn is_cut_off() -> bool {
         && find::served().is_empty()
 }
 
-pub fn refusal() -> CodedError {
+pub(crate) fn refusal() -> CodedError {
     error!(
         PermissionDenied,
         "this command must be run outside the sandbox, since volumes and runs are out of reach here"

@@ -3,7 +3,7 @@
 mod allow;
 mod checkpoint;
 mod detached;
-pub mod inside;
+pub(super) mod inside;
 
 use std::path::Path;
 use std::str::FromStr;
@@ -24,13 +24,13 @@ use crate::exit::CommandResult;
 use crate::output::{Format, count, size, table, warn};
 use crate::services::{or_dash, time};
 
-pub use self::allow::{AllowArgs, allow};
-pub use self::checkpoint::{CheckpointArgs, checkpoint};
-pub use self::detached::{ExecArgs, StopArgs, exec, stop};
+pub(crate) use self::allow::{AllowArgs, allow};
+pub(crate) use self::checkpoint::{CheckpointArgs, checkpoint};
+pub(crate) use self::detached::{ExecArgs, StopArgs, exec, stop};
 
 /// A run, by its number or by the name of its detached sandbox.
 #[derive(Debug, Clone)]
-pub enum RunName {
+pub(crate) enum RunName {
     Number(u64),
     Sandbox(String),
 }
@@ -45,7 +45,7 @@ impl FromStr for RunName {
 
 impl RunName {
     /// A number is one of the volume that `paths`, `--mount` or the current directory select.
-    pub fn locate<'a>(&self, paths: impl IntoIterator<Item = &'a Path>) -> CodedResult<Located> {
+    pub(super) fn locate<'a>(&self, paths: impl IntoIterator<Item = &'a Path>) -> CodedResult<Located> {
         match self {
             RunName::Number(number) => {
                 Ok(Located { volume: lookup::of_runs(connect::mount_flag(), paths)?, number: *number })
@@ -56,19 +56,19 @@ impl RunName {
 }
 
 /// Asks a run's daemon about it.
-pub fn status(run: &Located) -> CodedResult<RunStatus> {
+pub(super) fn status(run: &Located) -> CodedResult<RunStatus> {
     let found = run.volume.call(calls::find_runs(RunSelector::Number(run.number)))?;
     found.into_iter().next().ok_or_else(|| error!(NotFound, "there is no run {}", run.number))
 }
 
 /// Some runs with their volume.
-pub struct Selected {
+pub(crate) struct Selected {
     pub volume: Volume,
     pub runs: RunSelector,
 }
 
 /// The run that `--run` names, or else the last one in the current directory, or around the first of `paths`.
-pub fn select(run: Option<&RunName>, paths: &[RawPath]) -> CodedResult<Selected> {
+pub(super) fn select(run: Option<&RunName>, paths: &[RawPath]) -> CodedResult<Selected> {
     if let Some(run) = run {
         let Located { volume, number } = run.locate(paths.iter().map(|path| path.0.as_path()))?;
         return Ok(Selected { volume, runs: RunSelector::Number(number) });
@@ -88,7 +88,7 @@ pub fn select(run: Option<&RunName>, paths: &[RawPath]) -> CodedResult<Selected>
 }
 
 /// The space of saved versions, in words.
-pub fn describe_space(space: &SavedSpace) -> String {
+pub(super) fn describe_space(space: &SavedSpace) -> String {
     let SavedSpace { used_bytes, limit_bytes, runs } = *space;
     format!(
         "saved versions of tracked directories: {} of {}, for {}",
@@ -110,7 +110,7 @@ directory has a number too, so that `nexus-fuse undo --run NUMBER` takes it back
 /// List the runs, with their directories and changes
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct RunsArgs {
+pub(crate) struct RunsArgs {
     /// List those of your tracked directories, also from inside a volume
     #[arg(long)]
     tracked: bool,
@@ -132,7 +132,7 @@ pub struct RunsArgs {
 }
 
 /// Runs `runs`.
-pub fn list(args: &RunsArgs) -> CommandResult {
+pub(super) fn list(args: &RunsArgs) -> CommandResult {
     if let Some(name) = &args.sandbox {
         return detached::describe(name, args.format);
     }

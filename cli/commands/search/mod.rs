@@ -23,7 +23,7 @@ if there are none.";
 /// Find indexed files by their words or their meaning
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct SearchArgs {
+pub(crate) struct SearchArgs {
     /// The words to look for. A file needs only one of them
     #[arg(required = true)]
     query: Vec<String>,
@@ -43,7 +43,7 @@ pub struct SearchArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &SearchArgs) -> CommandResult {
+pub(super) fn run(args: &SearchArgs) -> CommandResult {
     let (volume, dir) = locate(&args.mount, args.dir.as_deref())?;
     let hits = volume.call(calls::search(args.query.join(" "), args.semantic, dir, args.limit))?;
     let line = |hit: &HitInfo| {

@@ -33,7 +33,7 @@ name files by their paths from the volume's root. To have a local mount too, use
 /// Serve a volume to remote clients, creating it if needed
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
-pub struct ServeArgs {
+pub(crate) struct ServeArgs {
     /// Listen for clients on this address, such as 0.0.0.0:7421 or :7421. Port 0 picks a free one
     #[arg(long = "listen", value_name = "ADDRESS", value_parser = listen_address)]
     serve: SocketAddr,
@@ -57,7 +57,7 @@ pub struct ServeArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &ServeArgs) -> CommandResult {
+pub(super) fn run(args: &ServeArgs) -> CommandResult {
     let mut options = args.options.clone();
     options.extend(args.zone_listen.map(|address| format!("listen={address}")));
     options.extend(args.http.map(|address| format!("http={address}")));

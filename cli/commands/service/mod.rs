@@ -28,7 +28,7 @@ Its records are kept. Views that depend on it deny all access until they are mou
 /// List, load and unload the daemon's services
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct ServiceArgs {
+pub(crate) struct ServiceArgs {
     #[command(subcommand)]
     command: ServiceCommand,
     #[command(flatten)]
@@ -68,7 +68,7 @@ enum ServiceCommand {
 }
 
 /// Runs the command.
-pub fn run(args: &ServiceArgs) -> CommandResult {
+pub(super) fn run(args: &ServiceArgs) -> CommandResult {
     let volume = args.mount.volume()?;
     match args.command.clone() {
         ServiceCommand::Ls { format } => {

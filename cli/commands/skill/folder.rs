@@ -16,7 +16,7 @@ use serde::Serialize;
 /// How a skill's folder compares with the version that was added last.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Folder {
+pub(crate) enum Folder {
     Unchanged,
     Changed,
     /// It may be on another machine.
@@ -24,7 +24,7 @@ pub enum Folder {
 }
 
 impl Folder {
-    pub fn of(skill: &SkillInfo) -> Option<Folder> {
+    pub(super) fn of(skill: &SkillInfo) -> Option<Folder> {
         let dir = &skill.folder.as_ref()?.0;
         let version = skill.newest()?;
         Some(match read(dir) {
@@ -36,7 +36,7 @@ impl Folder {
 }
 
 /// The absolute path of a folder, which can also be given by its SKILL.md. A symbolic link keeps its own name.
-pub fn locate(typed: &Path) -> CodedResult<PathBuf> {
+pub(super) fn locate(typed: &Path) -> CodedResult<PathBuf> {
     let failed = |error: std::io::Error| CodedError::from(error).context(format!("cannot read {}", printable(typed)));
     let mut dir = std::path::absolute(typed).map_err(failed)?;
     if !dir.metadata().map_err(failed)?.is_dir() {
@@ -49,7 +49,7 @@ pub fn locate(typed: &Path) -> CodedResult<PathBuf> {
 }
 
 /// Reads and checks a folder.
-pub fn read(dir: &Path) -> CodedResult<Bundle> {
+pub(super) fn read(dir: &Path) -> CodedResult<Bundle> {
     let mut walk = Walk { at: PathBuf::new(), files: Bundle::default(), entries: 0, bytes: 0 };
     let top = rustix::fs::open(dir, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let walked = top.map_err(io::Error::from).and_then(|top| walk.directory(&top.into()));

@@ -54,7 +54,7 @@ With the digest that `skill show` printed, it fails if another version was added
 /// Add, review, approve and remove the skills of agents
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct SkillArgs {
+pub(crate) struct SkillArgs {
     #[command(subcommand)]
     command: SkillCommand,
     #[command(flatten)]
@@ -181,7 +181,7 @@ fn add(volume: &Volume, tier: Tier, folder: RawPath, files: Bundle) -> CodedResu
 }
 
 /// Runs the command.
-pub fn run(args: &SkillArgs) -> CommandResult {
+pub(super) fn run(args: &SkillArgs) -> CommandResult {
     match &args.command {
         SkillCommand::Add { dir, approve, tier, format } => {
             let dir = folder::locate(dir)?;

@@ -29,7 +29,7 @@ fn state(skill: &SkillInfo, folder: Option<Folder>) -> String {
     }
 }
 
-pub fn list(skills: &[SkillInfo], format: Format) -> CommandResult {
+pub(super) fn list(skills: &[SkillInfo], format: Format) -> CommandResult {
     let checked: Vec<_> = skills.iter().map(|reply| Checked { reply, folder_state: Folder::of(reply) }).collect();
     let rows = checked.iter().map(|Checked { reply: skill, folder_state }| {
         let approved = or_dash(skill.approved.as_ref().map(|version| short(&version.digest)));
@@ -39,7 +39,7 @@ pub fn list(skills: &[SkillInfo], format: Format) -> CommandResult {
 }
 
 /// Prints a version and its SKILL.md, or only `file`.
-pub fn content(content: &SkillContent, file: Option<&Path>, format: Format) -> CommandResult {
+pub(super) fn content(content: &SkillContent, file: Option<&Path>, format: Format) -> CommandResult {
     let SkillContent { skill, digest, files, .. } = content;
     let checked = Checked { reply: content, folder_state: Folder::of(skill) };
     let text =
@@ -71,8 +71,8 @@ pub fn content(content: &SkillContent, file: Option<&Path>, format: Format) -> C
 }
 
 /// The fewest digits that can name a version.
-pub const DIGITS: usize = 12;
+pub(super) const DIGITS: usize = 12;
 
-pub fn short(digest: &str) -> &str {
+pub(super) fn short(digest: &str) -> &str {
     digest.get(..DIGITS).unwrap_or(digest)
 }

@@ -24,7 +24,7 @@ struct Verdict {
     warning: Option<String>,
 }
 
-pub fn run(dirs: &[PathBuf], format: Format) -> CommandResult {
+pub(super) fn run(dirs: &[PathBuf], format: Format) -> CommandResult {
     let verdict = |typed: &PathBuf| {
         let (warning, errors) = check(typed).map_or_else(|errors| (None, errors), |warning| (warning, Vec::new()));
         Verdict { path: RawPath(typed.clone()), valid: errors.is_empty(), errors, warning }

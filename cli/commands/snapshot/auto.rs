@@ -28,7 +28,7 @@ Automatic snapshots serve as a trash: after a mistaken `rm -rf`, find the latest
 /// Take snapshots of a directory at an interval, or list the schedules
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct AutoArgs {
+pub(crate) struct AutoArgs {
     /// The directory
     dir: Option<PathBuf>,
     /// The interval between snapshots, such as 15m or 1h
@@ -54,7 +54,7 @@ pub struct AutoArgs {
 }
 
 /// Runs the command. It prints the schedules that are in effect afterwards.
-pub fn run(args: &AutoArgs) -> CommandResult {
+pub(super) fn run(args: &AutoArgs) -> CommandResult {
     let dir = args.dir.as_deref().map(directory).transpose()?;
     let volume = args.common.volume(dir.iter().map(|dir| dir.path.0.as_path()))?;
     let schedule = args.every.zip(args.keep).map(|(every_sec, keep_sec)| ScheduleTimes { every_sec, keep_sec });

@@ -21,7 +21,7 @@ read-only, as DIR/.snapshots/NAME. Zones and attached buckets below DIR are not 
 /// Take a snapshot of a directory
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct CreateArgs {
+pub(crate) struct CreateArgs {
     /// A directory in a volume, zone or branch
     dir: PathBuf,
     /// The snapshot's name [default: the current time]
@@ -31,7 +31,7 @@ pub struct CreateArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &CreateArgs) -> CommandResult {
+pub(super) fn run(args: &CreateArgs) -> CommandResult {
     let (volume, dir) = args.common.directory(&args.dir)?;
     volume.check_writable()?;
     let path = dir.path.0.clone();

@@ -20,7 +20,7 @@ EXCLUSIVE is the content that only this snapshot holds, and that removing it wou
 /// List snapshots, with their age and the space that each alone holds
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct LsArgs {
+pub(crate) struct LsArgs {
     /// List only the snapshots of this directory and of the directories below it
     dir: Option<PathBuf>,
     /// Also list the internal snapshots that branches are based on, and the versions that undo keeps
@@ -31,7 +31,7 @@ pub struct LsArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &LsArgs) -> CommandResult {
+pub(super) fn run(args: &LsArgs) -> CommandResult {
     let dir = args.dir.as_deref().map(directory).transpose()?;
     let volume = args.common.volume(dir.iter().map(|dir| dir.path.0.as_path()))?;
     let snapshots = volume.call(calls::list_snapshots(dir, args.all))?;

@@ -24,7 +24,7 @@ Wherever a snapshot is named, DIR/.snapshots/NAME works too.";
 /// Take, list, restore and remove snapshots of directories
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct SnapshotArgs {
+pub(crate) struct SnapshotArgs {
     #[command(subcommand)]
     command: SnapshotCommand,
 }
@@ -39,7 +39,7 @@ enum SnapshotCommand {
 }
 
 /// Runs the command.
-pub fn run(args: &SnapshotArgs) -> CommandResult {
+pub(super) fn run(args: &SnapshotArgs) -> CommandResult {
     match &args.command {
         SnapshotCommand::Create(args) => create::run(args),
         SnapshotCommand::Ls(args) => ls::run(args),

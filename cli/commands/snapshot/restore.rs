@@ -30,7 +30,7 @@ A snapshot follows its directory: if that has been renamed, it is restored under
 /// Return a directory, or one file or subtree of it, to the state of a snapshot
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     /// The snapshot
     name: PathBuf,
     /// Restore only this path, which need not exist any more. Outside the snapshot's directory, a relative path starts
@@ -44,7 +44,7 @@ pub struct RestoreArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &RestoreArgs) -> CommandResult {
+pub(super) fn run(args: &RestoreArgs) -> CommandResult {
     let snapshot = name(&args.name)?;
     let volume = args.common.volume(hints([&snapshot], args.path.as_slice()))?;
     let path = args.path.as_deref().map(path_argument);

@@ -21,7 +21,7 @@ a branch depends on cannot be removed.";
 /// Remove snapshots
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct RmArgs {
+pub(crate) struct RmArgs {
     /// The snapshots
     #[arg(value_name = "NAME", required = true)]
     names: Vec<PathBuf>,
@@ -36,7 +36,7 @@ pub struct RmArgs {
 const BATCH: usize = 64;
 
 /// Runs the command.
-pub fn run(args: &RmArgs) -> CommandResult {
+pub(super) fn run(args: &RmArgs) -> CommandResult {
     let snapshots = args.names.iter().map(|typed| name(typed)).collect::<Result<Vec<_>, _>>()?;
     let volume = args.common.volume(hints(&snapshots, &[]))?;
     volume.check_writable()?;

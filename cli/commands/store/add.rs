@@ -40,7 +40,7 @@ exits.";
 /// Add a store to a mounted volume
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct AddArgs {
+pub(crate) struct AddArgs {
     /// A name for the store
     name: String,
     #[command(flatten)]
@@ -65,7 +65,7 @@ pub struct AddArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &AddArgs) -> CommandResult {
+pub(super) fn run(args: &AddArgs) -> CommandResult {
     let volume = find::by_name(args.mount.as_deref(), None)?;
     volume.check_writable()?;
     let (name, location) = (&args.name, &args.location);

@@ -21,13 +21,13 @@ The other side is fenced. Its backups stay for 7 days, and `nexus-fuse mount --f
 For the store of a zone, use `nexus-fuse zone store ZONE --claim`.";
 
 /// What the other side of a claim is left with.
-pub const OTHER_SIDE: &str =
+pub(crate) const OTHER_SIDE: &str =
     "The other side is fenced. Its backups stay for 7 days: `nexus-fuse mount DIR --from URL --at TIME` shows them";
 
 /// Take a store back from another copy of the volume
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct ClaimArgs {
+pub(crate) struct ClaimArgs {
     /// The store's name. If a restore has taken that of the backups, all stores come back
     #[arg(default_value = "default")]
     name: String,
@@ -40,7 +40,7 @@ pub struct ClaimArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &ClaimArgs) -> CommandResult {
+pub(super) fn run(args: &ClaimArgs) -> CommandResult {
     let volume = find::by_name(args.mount.as_deref(), None)?;
     let names =
         Progress::during("checking the store", || volume.call(calls::claim_store(args.name.clone(), args.force)))?;

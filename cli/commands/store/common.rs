@@ -7,10 +7,10 @@ use nexus_control::{SpecLimits, StoreStatus};
 use crate::output::{count, size, table};
 
 /// The timeout of requests about stores. Removing a store first collects its garbage.
-pub const TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A table of stores, for `store ls` and `status`.
-pub fn store_table<'a>(stores: impl Iterator<Item = &'a StoreStatus>) -> Vec<String> {
+pub(crate) fn store_table<'a>(stores: impl Iterator<Item = &'a StoreStatus>) -> Vec<String> {
     let rows = stores.map(|store| {
         let volatile = if store.volatile { " (in memory: LOST when the daemon exits)" } else { "" };
         let url = format!("{}{volatile}", store.url);
@@ -25,12 +25,12 @@ pub fn store_table<'a>(stores: impl Iterator<Item = &'a StoreStatus>) -> Vec<Str
     table(["STORE", "URL", "PENDING", "CACHED", "LIMITS"], rows)
 }
 
-pub fn limits_of(store: &StoreStatus) -> SpecLimits {
+pub(super) fn limits_of(store: &StoreStatus) -> SpecLimits {
     SpecLimits { max_requests: store.max_requests, upload: store.upload_limit, download: store.download_limit }
 }
 
 /// Request and bandwidth limits as text.
-pub fn describe_limits(limits: SpecLimits) -> String {
+pub(crate) fn describe_limits(limits: SpecLimits) -> String {
     let requests = limits.max_requests.map(|requests| count(requests.into(), "request"));
     let up = limits.upload.map(|rate| format!("{}/s up", size(rate)));
     let down = limits.download.map(|rate| format!("{}/s down", size(rate)));

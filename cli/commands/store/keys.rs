@@ -22,7 +22,7 @@ started with a newer first key. Exits with 1 if objects need a key that the sour
 /// Show which keys of an encrypted store are still needed
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
-pub struct KeysArgs {
+pub(crate) struct KeysArgs {
     #[command(flatten)]
     location: LocationArgs,
     /// The store's keys: file:/PATH, env:NAME or command:COMMAND
@@ -33,7 +33,7 @@ pub struct KeysArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &KeysArgs) -> CommandResult {
+pub(super) fn run(args: &KeysArgs) -> CommandResult {
     let LocationArgs { url, endpoint, region, .. } = args.location.clone();
     let coding = Codec { key: Some(KeyUse { source: args.key.clone(), mark: String::new() }), ..Codec::default() };
     let location = StoreLocation { coding, url, endpoint, region, credentials: args.location.credentials()? };

@@ -19,7 +19,7 @@ Examples:
 /// List the stores of a mounted volume
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct LsArgs {
+pub(crate) struct LsArgs {
     /// A mount point, data directory or volume name [default: the default volume, else the nearest mount]
     #[arg(long, value_name = "VOLUME")]
     mount: Option<PathBuf>,
@@ -28,7 +28,7 @@ pub struct LsArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &LsArgs) -> CommandResult {
+pub(super) fn run(args: &LsArgs) -> CommandResult {
     let status = find::by_name(args.mount.as_deref(), None)?.status(TIMEOUT)?;
     let default = status.store.unwrap_or_else(|| StoreStatus {
         name: DEFAULT_STORE.to_owned(),

@@ -28,13 +28,13 @@ Examples:
 /// Manage a volume's stores, and test a bucket
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct StoreArgs {
+pub(crate) struct StoreArgs {
     #[command(subcommand)]
     command: StoreCommand,
 }
 
 /// Runs the command.
-pub fn run(args: &StoreArgs) -> CommandResult {
+pub(super) fn run(args: &StoreArgs) -> CommandResult {
     match &args.command {
         StoreCommand::Test(args) => test::run(args),
         StoreCommand::Add(args) => add::run(args),

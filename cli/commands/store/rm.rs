@@ -23,7 +23,7 @@ prefix is emptied, so that another volume can use it; the command reports anythi
 /// Remove an unused store
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct RmArgs {
+pub(crate) struct RmArgs {
     /// The store's name
     name: String,
     /// A mount point, data directory or volume name [default: the default volume, else the nearest mount]
@@ -32,7 +32,7 @@ pub struct RmArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &RmArgs) -> CommandResult {
+pub(super) fn run(args: &RmArgs) -> CommandResult {
     let volume = find::by_name(args.mount.as_deref(), None)?;
     volume.check_writable()?;
     let request = Request::StoreRemove { name: args.name.clone() };

@@ -38,7 +38,7 @@ waiting for take priority over prefetching.";
 /// Change a store's backups or limits, or an attached bucket's limits
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct SetArgs {
+pub(crate) struct SetArgs {
     /// The store's name (`default` is the store that the volume was created with), or the path of an attached bucket
     name: String,
     #[command(flatten)]
@@ -53,7 +53,7 @@ pub struct SetArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &SetArgs) -> CommandResult {
+pub(super) fn run(args: &SetArgs) -> CommandResult {
     let mut lines = Vec::new();
     if args.backups {
         lines.push(begin_backups(&find::by_name(args.mount.as_deref(), None)?, &args.name)?);

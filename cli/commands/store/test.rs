@@ -26,7 +26,7 @@ nothing behind. Exits with 1 if a step fails.";
 /// Check that a bucket can hold a volume, and measure its speed
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
-pub struct TestArgs {
+pub(crate) struct TestArgs {
     #[command(flatten)]
     location: LocationArgs,
     #[command(flatten)]
@@ -34,7 +34,7 @@ pub struct TestArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &TestArgs) -> CommandResult {
+pub(super) fn run(args: &TestArgs) -> CommandResult {
     let LocationArgs { url, endpoint, region, no_fencing, .. } = args.location.clone();
     let credentials = args.location.credentials()?;
     let place = StoreLocation { coding: Codec::default(), url: url.clone(), endpoint, region, credentials };

@@ -39,7 +39,7 @@ The job finds its file in $NEXUS_EVENT_PATH, or the time of its run in $NEXUS_EV
 /// Submit jobs when files change, or on a schedule
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct TriggerArgs {
+pub(crate) struct TriggerArgs {
     #[command(subcommand)]
     command: TriggerCommand,
     #[command(flatten)]
@@ -106,7 +106,7 @@ struct AddArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &TriggerArgs) -> CommandResult {
+pub(super) fn run(args: &TriggerArgs) -> CommandResult {
     match &args.command {
         TriggerCommand::Add(add_args) => add(add_args, &args.mount),
         TriggerCommand::Ls { format } => {

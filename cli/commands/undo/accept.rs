@@ -28,7 +28,7 @@ The exit status is 1 if a change stays held.";
 /// Apply the changes to hooks and settings that runs have held
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct AcceptArgs {
+pub(crate) struct AcceptArgs {
     /// Only at and below these paths
     #[arg(value_name = "PATH")]
     paths: Vec<PathBuf>,
@@ -49,7 +49,7 @@ pub struct AcceptArgs {
 }
 
 /// The held changes that go with what [`select`] has found.
-pub fn held_by(runs: RunSelector) -> CodedResult<HeldBy> {
+pub(crate) fn held_by(runs: RunSelector) -> CodedResult<HeldBy> {
     match runs {
         RunSelector::Number(number) => Ok(HeldBy::Run(number)),
         RunSelector::LastIn(dir) => Ok(HeldBy::Project(dir)),
@@ -58,7 +58,7 @@ pub fn held_by(runs: RunSelector) -> CodedResult<HeldBy> {
 }
 
 /// Runs the command.
-pub fn run(args: &AcceptArgs) -> CommandResult {
+pub(crate) fn run(args: &AcceptArgs) -> CommandResult {
     let paths = args.paths.iter().map(|path| super::locate(path)).collect::<CodedResult<Vec<_>>>()?;
     // The repository of a linked worktree lies outside the project, so the current directory comes first.
     let Selected { volume, runs } = select(args.run.as_ref(), &[]).or_else(|_| select(args.run.as_ref(), &paths))?;
@@ -117,13 +117,13 @@ fn describe(outcome: &HeldOutcome) -> String {
 }
 
 /// The runs on a branch that hold changes.
-pub fn holding_runs(volume: &Volume, branch: &str) -> BTreeSet<u64> {
+pub(crate) fn holding_runs(volume: &Volume, branch: &str) -> BTreeSet<u64> {
     let held = volume.call(calls::accept(HeldBy::Branch(branch.to_owned()), Vec::new(), Decision::Discard, true));
     held.unwrap_or_default().iter().map(|outcome| outcome.run).collect()
 }
 
 /// Names the runs on a branch that hold changes, which its diff and its merge leave out.
-pub fn notes_of_held(volume: &Volume, branch: &str) -> Vec<String> {
+pub(crate) fn notes_of_held(volume: &Volume, branch: &str) -> Vec<String> {
     let note = |run| {
         format!(
             "left out what run {run} holds: see `nexus-fuse diff --held --run {run}`, and `nexus-fuse accept --run {run}`"

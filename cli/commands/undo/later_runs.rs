@@ -6,13 +6,13 @@ use nexus_errors::CodedResult;
 use nexus_services::api::UndoInfo;
 
 /// A later run in the same directory, and the plan of its rewind to its start.
-pub struct LaterRun {
+pub(crate) struct LaterRun {
     pub number: u64,
     plan: Box<UndoInfo>,
 }
 
 /// Returns the later runs that have anything left to undo, newest first.
-pub fn find(volume: &Volume, number: u64) -> CodedResult<Vec<LaterRun>> {
+pub(super) fn find(volume: &Volume, number: u64) -> CodedResult<Vec<LaterRun>> {
     let all = volume.call(calls::list_runs())?;
     let Some(first) = all.iter().find(|run| run.number == number) else { return Ok(Vec::new()) };
     let mut later = Vec::new();
@@ -30,7 +30,7 @@ pub fn find(volume: &Volume, number: u64) -> CodedResult<Vec<LaterRun>> {
 
 impl LaterRun {
     /// Whether it has changed a path that an earlier run's rewind has to keep.
-    pub fn is_in_the_way_of(&self, rewind: &UndoInfo) -> bool {
+    pub(super) fn is_in_the_way_of(&self, rewind: &UndoInfo) -> bool {
         let mut own = self.plan.restored.iter().chain(&self.plan.kept);
         // The report of a repository names its refs only if they conflict.
         own.any(|path| rewind.kept.iter().any(|kept| path.0.starts_with(&kept.0)))
@@ -38,7 +38,7 @@ impl LaterRun {
 }
 
 /// The result of rewinding several runs.
-pub struct Rewinds {
+pub(crate) struct Rewinds {
     /// Those of the later runs that are in effect, newest first.
     pub later: Vec<AtomicUndo>,
     /// That of the first run, or of the later one that was refused.
@@ -47,7 +47,13 @@ pub struct Rewinds {
 
 /// Rewinds the later runs to their starts, and then the run `number` to a step. Each plan depends on the rewinds before it,
 /// so if one is refused, those are redone.
-pub fn rewind_all(volume: &Volume, later: &[LaterRun], number: u64, step: u32, dry_run: bool) -> CodedResult<Rewinds> {
+pub(super) fn rewind_all(
+    volume: &Volume,
+    later: &[LaterRun],
+    number: u64,
+    step: u32,
+    dry_run: bool,
+) -> CodedResult<Rewinds> {
     let rewind = |number, step| {
         let send = |runs, dry_run| volume.call(calls::rewind(runs, step, dry_run));
         if dry_run {

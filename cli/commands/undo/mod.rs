@@ -1,11 +1,11 @@
 //! `nexus-fuse undo`: takes back one agent's changes, and keeps everybody else's.
 
-pub mod accept;
+pub(super) mod accept;
 mod later_runs;
 mod pick;
-pub mod rewind;
-pub mod show;
-pub mod timeline;
+pub(super) mod rewind;
+pub(super) mod show;
+pub(super) mod timeline;
 
 use std::path::{Path, PathBuf};
 
@@ -49,7 +49,7 @@ buckets and paths outside the volume or tracked directory are not covered.";
 /// Undo the changes of a run or an agent, and keep everyone else's
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct UndoArgs {
+pub(crate) struct UndoArgs {
     /// Undo only what the agent did at or below these paths, which need not exist any more
     #[arg(value_name = "PATH")]
     paths: Vec<PathBuf>,
@@ -92,7 +92,7 @@ pub struct UndoArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &UndoArgs) -> CommandResult {
+pub(super) fn run(args: &UndoArgs) -> CommandResult {
     let paths = args.paths.iter().map(|path| locate(path)).collect::<Result<Vec<_>, _>>()?;
     let UndoArgs { agent: Some(agent), here: false, force: false, atomic: false, .. } = args else {
         return undo_run(args, &paths);

@@ -30,7 +30,7 @@ enum Answer {
 }
 
 /// Narrows `scope` to what the user chooses, and returns the run's number, unless nothing was chosen.
-pub fn choose(volume: &Volume, runs: RunSelector, scope: &mut RevertScope) -> CodedResult<Option<u64>> {
+pub(super) fn choose(volume: &Volume, runs: RunSelector, scope: &mut RevertScope) -> CodedResult<Option<u64>> {
     let request = RunRequest::ListChoices { runs, scope: scope.clone() }.into();
     let reply = volume.stream(&request, STEP_TIMEOUT, &mut |part| Err(calls::unexpected(&part)))?;
     let Reply::Runs { answer: RunReply::Choices { run, choices, info } } = reply else {

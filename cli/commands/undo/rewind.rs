@@ -35,7 +35,7 @@ exit status is 1. A path that changes while the command works is kept and listed
 /// Undo a step of a run and all later ones, and keep your own edits
 #[derive(Args, Debug, Clone)]
 #[command(after_help = REWIND_EXAMPLES)]
-pub struct RewindArgs {
+pub(crate) struct RewindArgs {
     /// The first step to undo, as `timeline` numbers it
     #[arg(value_name = "STEP")]
     step: u32,
@@ -52,7 +52,7 @@ pub struct RewindArgs {
 /// Take back the last undo or rewind, and keep later changes
 #[derive(Args, Debug, Clone)]
 #[command(after_help = REDO_EXAMPLES)]
-pub struct RedoArgs {
+pub(crate) struct RedoArgs {
     /// The run with this number, or that of this sandbox [default: the one in the current directory that was undone last]
     #[arg(long, value_name = "RUN")]
     run: Option<RunName>,
@@ -70,7 +70,7 @@ struct Flags {
 }
 
 /// Runs `rewind`.
-pub fn rewind(args: &RewindArgs) -> CommandResult {
+pub(crate) fn rewind(args: &RewindArgs) -> CommandResult {
     let step = args.step;
     let Selected { volume, runs } = select(args.run.as_ref(), &[])?;
     warn_of_overlap(&volume, &runs, &[step]);
@@ -143,7 +143,7 @@ fn rewind_with_later_runs(args: &RewindArgs, volume: &Volume, runs: RunSelector)
 }
 
 /// Runs `redo`.
-pub fn redo(args: &RedoArgs) -> CommandResult {
+pub(crate) fn redo(args: &RedoArgs) -> CommandResult {
     let result = args.flags.perform(args.run.as_ref(), &calls::redo)?;
     let run = numbers(&result.undone.runs);
     let mut lines = args.flags.report(&format!("before the last undo of run {run}"), &result, Rest::Later);

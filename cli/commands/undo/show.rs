@@ -28,7 +28,7 @@ A terminal gets control characters escaped, and a file or pipe the exact bytes."
 /// Print a file as it was before a run changed it
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, disable_version_flag = true)]
-pub struct ShowArgs {
+pub(crate) struct ShowArgs {
     /// The file, which need not exist any more
     path: PathBuf,
     /// The run with this number, or that of this sandbox [default: the last run that has a version of the file]
@@ -45,7 +45,7 @@ pub struct ShowArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &ShowArgs) -> CommandResult {
+pub(crate) fn run(args: &ShowArgs) -> CommandResult {
     let absolute = super::locate(&args.path)?;
     let Selected { volume, runs } = select(args.run.as_ref(), std::slice::from_ref(&absolute))?;
     let path = PathArgument { typed: RawPath(args.path.clone()), absolute: Some(absolute) };

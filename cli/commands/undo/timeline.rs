@@ -29,7 +29,7 @@ the names of its programs, so they prove nothing.";
 /// List the steps of a run, with their changes and programs
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct TimelineArgs {
+pub(crate) struct TimelineArgs {
     /// The run with this number, or that of this sandbox [default: the last run in the current directory]
     #[arg(long, value_name = "RUN")]
     run: Option<RunName>,
@@ -41,7 +41,7 @@ pub struct TimelineArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &TimelineArgs) -> CommandResult {
+pub(crate) fn run(args: &TimelineArgs) -> CommandResult {
     let Selected { volume, runs } = select(args.run.as_ref(), &[])?;
     let timeline = Progress::during("comparing", || volume.call(calls::timeline(runs, args.step)))?;
     let rows = timeline.steps.iter().map(|step| step_row(step, args.step.is_none()));

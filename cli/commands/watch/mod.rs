@@ -1,6 +1,6 @@
 //! The commands that watch a daemon's requests, and what they share.
 
 mod stream;
-pub mod top;
-pub mod trace;
-pub mod ui;
+pub(super) mod top;
+pub(super) mod trace;
+pub(super) mod ui;

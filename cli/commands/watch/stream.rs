@@ -17,10 +17,10 @@ use crate::output::{escape_json, warn};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The text to print for a part of the reply, and whether it is the last.
-pub type Shown = (String, bool);
+pub(crate) type Shown = (String, bool);
 
 /// Prints what `show` makes of each part, until it has had enough, the output is closed or the daemon exits.
-pub fn watch(
+pub(super) fn watch(
     volume: &VolumeSelector,
     request: &Request,
     mut show: impl FnMut(Reply) -> CodedResult<Shown>,
@@ -52,12 +52,12 @@ pub fn watch(
     Ok(ExitCode::SUCCESS)
 }
 
-pub fn json_line(value: &impl Serialize) -> CodedResult<String> {
+pub(super) fn json_line(value: &impl Serialize) -> CodedResult<String> {
     serde_json::to_string(value).map(|json| escape_json(&json) + "\n").or_code(ErrorCode::Protocol)
 }
 
 /// A latency in a suitable unit.
-pub fn latency(nanoseconds: u64) -> String {
+pub(super) fn latency(nanoseconds: u64) -> String {
     match nanoseconds {
         ..1_000_000 => format!("{}us", nanoseconds / 1000),
         1_000_000..1_000_000_000 => format!("{:.1}ms", nanoseconds as f64 / 1e6),

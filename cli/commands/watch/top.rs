@@ -34,7 +34,7 @@ const FIGURES_WIDTH: usize = 55;
 /// Show live throughput and latency by operation, process, agent and path
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct TopArgs {
+pub(crate) struct TopArgs {
     #[command(flatten)]
     volume: VolumeSelector,
     /// The time that each report covers, 100ms to 1h
@@ -61,7 +61,7 @@ fn interval_ms(text: &str) -> CodedResult<u64> {
 }
 
 /// Runs the command.
-pub fn run(args: &TopArgs) -> CommandResult {
+pub(crate) fn run(args: &TopArgs) -> CommandResult {
     let mut left = args.count.unwrap_or(u64::MAX);
     watch(&args.volume, &Request::Top { interval_ms: args.interval, rows: args.rows, order: args.sort }, |part| {
         let report = match part {

@@ -27,7 +27,7 @@ mount never waits.";
 /// Print each file operation as it happens
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct TraceArgs {
+pub(crate) struct TraceArgs {
     #[command(flatten)]
     volume: VolumeSelector,
     /// Only requests that failed
@@ -44,7 +44,7 @@ pub struct TraceArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &TraceArgs) -> CommandResult {
+pub(crate) fn run(args: &TraceArgs) -> CommandResult {
     let (mut left, json) = (args.count.unwrap_or(u64::MAX), args.format.json);
     let is_wanted = |request: &&TracedRequest| {
         (!args.errors || request.has_failed())

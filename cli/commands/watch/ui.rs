@@ -34,7 +34,7 @@ The link logs one browser tab in as you, with your level and view. Only an admin
 /// Print a link to the dashboard, with a one-time login
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct UiArgs {
+pub(crate) struct UiArgs {
     #[command(flatten)]
     volume: VolumeSelector,
     /// Make a login that cannot merge, discard, restore or undo
@@ -60,7 +60,7 @@ pub struct UiArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &UiArgs) -> CommandResult {
+pub(crate) fn run(args: &UiArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
     // The server would refuse too, but only after it has received the private key.
     if volume.is_on_server() || volume.remote().is_some() {

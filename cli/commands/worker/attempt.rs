@@ -32,7 +32,7 @@ const REPORT_CONNECTIONS: usize = 1000;
 /// The longest that a call waits for a server that is away, however long the lease is.
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub struct Attempt<'a> {
+pub(crate) struct Attempt<'a> {
     server: &'a Server,
     assignment: Assignment,
     is_stopping: &'a AtomicBool,
@@ -52,7 +52,7 @@ struct State {
 }
 
 impl<'a> Attempt<'a> {
-    pub fn new(server: &'a Server, assignment: Assignment, is_stopping: &'a AtomicBool) -> Attempt<'a> {
+    pub(super) fn new(server: &'a Server, assignment: Assignment, is_stopping: &'a AtomicBool) -> Attempt<'a> {
         let state = State {
             confirmed: Instant::now(),
             is_lost: false,
@@ -64,7 +64,7 @@ impl<'a> Attempt<'a> {
         Attempt { server, assignment, is_stopping, state: Mutex::new(state), ended: Condvar::new() }
     }
 
-    pub fn run(&self, hide: Vec<RawPath>) {
+    pub(super) fn run(&self, hide: Vec<RawPath>) {
         let name = format!("attempt {} of job {}", self.assignment.attempt, self.assignment.job);
         tracing::info!("starting {name}");
         thread::scope(|scope| {

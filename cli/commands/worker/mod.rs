@@ -43,7 +43,7 @@ SIGINT it kills its commands, and their jobs return to the queue.";
 /// Run the jobs of a server on this machine
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
-pub struct WorkerArgs {
+pub(crate) struct WorkerArgs {
     /// How many jobs to run at once, 1 to 256 [default: the number of CPUs]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     slots: Option<u16>,
@@ -63,7 +63,7 @@ fn name(text: &str) -> CodedResult<String> {
 }
 
 /// Runs the command.
-pub fn run(args: &WorkerArgs) -> CommandResult {
+pub(super) fn run(args: &WorkerArgs) -> CommandResult {
     let flags = connect::server_flags();
     let token_files =
         flags.token_file.clone().into_iter().chain(std::env::var_os("NEXUS_TOKEN_FILE").map(PathBuf::from));

@@ -16,27 +16,27 @@ const TAKE_WAIT_MS: u64 = 1000;
 const TAKE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// One address, with the worker's token. An attempt exists only on the server that has given it.
-pub struct Server(Endpoint);
+pub(crate) struct Server(Endpoint);
 
 impl Server {
-    pub fn each_of(endpoint: Endpoint) -> Vec<Server> {
+    pub(super) fn each_of(endpoint: Endpoint) -> Vec<Server> {
         let Endpoint::Servers { addresses, token, ca_file } = endpoint else { return vec![Server(endpoint)] };
         let one =
             |address| Endpoint::Servers { addresses: vec![address], token: token.clone(), ca_file: ca_file.clone() };
         addresses.into_iter().map(one).map(Server).collect()
     }
 
-    pub fn call<T>(&self, call: Call<T>, timeout: Duration) -> Result<T, ControlError> {
+    pub(super) fn call<T>(&self, call: Call<T>, timeout: Duration) -> Result<T, ControlError> {
         Client::of_endpoint(self.0.clone()).call(call, timeout)
     }
 
     /// Waits a moment for a job.
-    pub fn take(&self, worker: &str) -> Result<Option<Assignment>, ControlError> {
+    pub(super) fn take(&self, worker: &str) -> Result<Option<Assignment>, ControlError> {
         self.call(calls::take_job(worker.to_owned(), TAKE_WAIT_MS), TAKE_TIMEOUT)
     }
 
     /// Whether a request has failed for a reason that no retry removes, such as a revoked token.
-    pub fn has_refused(&self, error: &ControlError) -> bool {
+    pub(super) fn has_refused(&self, error: &ControlError) -> bool {
         use ConnectErrorKind::{Certificate, Invalid, Refused};
         // The error does not say why a login has failed. An empty request gets as far as that, and has no effect.
         let log_in = |endpoint: &Endpoint| {
@@ -51,7 +51,7 @@ impl Server {
     }
 
     /// The endpoint of an attempt's view. It trusts the server as the worker's token does.
-    pub fn with_ticket(&self, ticket: &str) -> Endpoint {
+    pub(super) fn with_ticket(&self, ticket: &str) -> Endpoint {
         let mut endpoint = self.0.clone();
         if let Endpoint::Servers { token, .. } = &mut endpoint {
             *token = token.replacen(tls::strip_pin(token), ticket, 1);

@@ -16,13 +16,13 @@ Examples:
 /// List the zones that were destroyed or recovered on this node
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct AuditArgs {
+pub(crate) struct AuditArgs {
     #[command(flatten)]
     common: CommonArgs,
 }
 
 /// Runs the command.
-pub fn run(args: &AuditArgs) -> CommandResult {
+pub(super) fn run(args: &AuditArgs) -> CommandResult {
     let text = volume_of(args.common.mount.as_deref())?.call(calls::zone_audit())?;
     let entries = text.lines().filter_map(|line| line.split_once(' '));
     let json: Value = entries.clone().map(|(time, message)| json!({ "time": time, "message": message })).collect();

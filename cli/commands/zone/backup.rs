@@ -32,7 +32,7 @@ later ones lack content. `nexus-fuse zone restore ZONE PATH --from-backup` resto
 /// Include a zone in this volume's backups
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct BackupArgs {
+pub(crate) struct BackupArgs {
     #[command(flatten)]
     selector: ZoneSelector,
     /// Leave the zone out of the next backups
@@ -47,7 +47,7 @@ pub struct BackupArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &BackupArgs) -> CommandResult {
+pub(super) fn run(args: &BackupArgs) -> CommandResult {
     if args.kept {
         return list_kept(args);
     }

@@ -17,7 +17,7 @@ Examples:
 /// Create an empty zone without mounting it
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct CreateArgs {
+pub(crate) struct CreateArgs {
     /// The zone's name
     name: String,
     #[command(flatten)]
@@ -27,7 +27,7 @@ pub struct CreateArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &CreateArgs) -> CommandResult {
+pub(super) fn run(args: &CreateArgs) -> CommandResult {
     let volume = volume_of(args.common.mount.as_deref())?;
     let name = &args.name;
     let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());

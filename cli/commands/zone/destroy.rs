@@ -28,7 +28,7 @@ content. `zone audit` shows who destroyed what, and when.";
 /// Delete a zone permanently, on all members or only on this node
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct DestroyArgs {
+pub(crate) struct DestroyArgs {
     /// The zone: its name, an id prefix, or its mount point. Required with --yes
     zone: Option<PathBuf>,
     /// Delete only this node's copy
@@ -42,7 +42,7 @@ pub struct DestroyArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &DestroyArgs) -> CommandResult {
+pub(super) fn run(args: &DestroyArgs) -> CommandResult {
     args.common.run(args.zone.as_deref(), "deleting the zone", |target, zone| {
         // A path below the zone's root looks like a request to delete only that, and a missing name may be an empty
         // shell variable.

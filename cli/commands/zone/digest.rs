@@ -17,13 +17,13 @@ Members that have applied the same log index print the same checksum.";
 /// Print a checksum of a zone's state
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct DigestArgs {
+pub(crate) struct DigestArgs {
     #[command(flatten)]
     selector: ZoneSelector,
 }
 
 /// Runs the command.
-pub fn run(args: &DigestArgs) -> CommandResult {
+pub(super) fn run(args: &DigestArgs) -> CommandResult {
     args.selector.run("computing the checksum", |target, zone| {
         let line = target.call(calls::zone_digest)?;
         let (digest, index) = line.split_once(" at ").unwrap_or((&line, ""));

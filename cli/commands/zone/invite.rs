@@ -18,7 +18,7 @@ Examples:
 /// Print an invitation for one more node
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct InviteArgs {
+pub(crate) struct InviteArgs {
     #[command(flatten)]
     selector: ZoneSelector,
     /// How long the invitation is valid, such as 30m, 24h or 7d
@@ -30,7 +30,7 @@ pub struct InviteArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &InviteArgs) -> CommandResult {
+pub(super) fn run(args: &InviteArgs) -> CommandResult {
     args.selector.run("creating an invitation", |target, zone| {
         let invite = target.call(|name| calls::invite(name, args.ttl.as_secs(), args.witness))?;
         Ok(Outcome { json: json!({ "zone": zone, "invitation": invite }), line: invite })

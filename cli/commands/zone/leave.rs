@@ -17,7 +17,7 @@ it was removed. `zone lost` on a member lists what the zone lacks.";
 /// Leave a zone, which the other members keep
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct LeaveArgs {
+pub(crate) struct LeaveArgs {
     #[command(flatten)]
     selector: ZoneSelector,
     /// Leave even if that deletes the last copy of some content
@@ -26,7 +26,7 @@ pub struct LeaveArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &LeaveArgs) -> CommandResult {
+pub(super) fn run(args: &LeaveArgs) -> CommandResult {
     args.selector.run("leaving the zone", |target, zone| {
         let user = rustix::process::getuid().as_raw();
         target.send(

@@ -20,7 +20,7 @@ moved at the same time: run it on one of them, once for each of the others.";
 /// Give the new address of a member that has moved
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, override_usage = "nexus-fuse zone locate [OPTIONS] [ZONE] <MEMBER> <ADDRESS>")]
-pub struct LocateArgs {
+pub(crate) struct LocateArgs {
     /// The zone: its name, an id prefix, or a path inside it. Optional if there is only one zone
     #[arg(value_name = "ZONE")]
     first: PathBuf,
@@ -35,7 +35,7 @@ pub struct LocateArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &LocateArgs) -> CommandResult {
+pub(super) fn run(args: &LocateArgs) -> CommandResult {
     let (zone, member, address) = match &args.third {
         Some(address) => (Some(&*args.first), args.second.clone(), address),
         None => (None, args.first.to_string_lossy().into_owned(), &args.second),

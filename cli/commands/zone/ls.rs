@@ -23,7 +23,7 @@ Examples:
 /// List the zones of this node
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct LsArgs {
+pub(crate) struct LsArgs {
     /// A path on the mount whose zones to list
     #[arg(conflicts_with = "mount")]
     path: Option<PathBuf>,
@@ -38,7 +38,7 @@ pub struct LsArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &LsArgs) -> CommandResult {
+pub(super) fn run(args: &LsArgs) -> CommandResult {
     let volumes = match (&args.path, &args.mount) {
         (Some(path), _) => vec![lookup::of_path(path)?.0],
         (None, None) if !connect::has_server() && find::mounted()?.len() > 1 => find::mounted()?,
@@ -75,7 +75,11 @@ pub fn run(args: &LsArgs) -> CommandResult {
 }
 
 /// A table of zones, for `zone ls` and `status`.
-pub fn zone_table(open: &[SharedZoneStatus], failed: &[FailedZoneStatus], unjoined: &[UnjoinedZone]) -> Vec<String> {
+pub(crate) fn zone_table(
+    open: &[SharedZoneStatus],
+    failed: &[FailedZoneStatus],
+    unjoined: &[UnjoinedZone],
+) -> Vec<String> {
     let open = open.iter().map(|zone| {
         let up = zone.members.iter().filter(|member| member.reachable != Some(false)).count();
         let role = if zone.witness { format!("{} (witness)", zone.role) } else { zone.role.clone() };

@@ -60,13 +60,13 @@ the current directory, or else the only zone. All commands accept --json.";
 /// Manage zones and their members
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
-pub struct ZoneArgs {
+pub(crate) struct ZoneArgs {
     #[command(subcommand)]
     command: ZoneCommand,
 }
 
 /// Runs the command.
-pub fn run(args: &ZoneArgs) -> CommandResult {
+pub(super) fn run(args: &ZoneArgs) -> CommandResult {
     match &args.command {
         ZoneCommand::Ls(args) => ls::run(args),
         ZoneCommand::Status(args) => status::run(args),
@@ -104,7 +104,7 @@ pub fn run(args: &ZoneArgs) -> CommandResult {
 }
 
 /// The headings of `zone --help`.
-pub const GROUPS: help::Groups = &[
+pub(crate) const GROUPS: help::Groups = &[
     ("Inspection", &["ls", "status", "watch", "digest", "lost", "audit"]),
     ("Membership", &["invite", "open", "remove-member", "leave", "transfer-leader", "locate"]),
     ("Settings", &["replicas", "trim", "owner", "mode", "store", "backup"]),
@@ -150,7 +150,7 @@ enum ZoneCommand {
 
 impl ZoneArgs {
     /// The directory that the subcommand mounts a zone on, if it does.
-    pub fn mount_point(&self) -> Option<&PathBuf> {
+    pub(super) fn mount_point(&self) -> Option<&PathBuf> {
         match &self.command {
             ZoneCommand::Mount(args) => Some(args.placement.directory()),
             ZoneCommand::Restore(args) => args.directory(),

@@ -35,7 +35,7 @@ works as in fast whatever the mode.";
 /// Show or set the mode: strong, fast or eventual
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct ModeArgs {
+pub(crate) struct ModeArgs {
     /// The zone: its name, an id prefix, or a path inside it. Optional if there is only one zone
     #[arg(value_name = "ZONE")]
     first: Option<PathBuf>,
@@ -50,7 +50,7 @@ pub struct ModeArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &ModeArgs) -> CommandResult {
+pub(super) fn run(args: &ModeArgs) -> CommandResult {
     let word = args.first.as_deref();
     // A single word is the zone if one has that name, so that a query never changes anything.
     let is_zone = |word: &Path| {
@@ -89,12 +89,12 @@ fn parse_retention(text: &str) -> CodedResult<u64> {
 }
 
 /// Parses a zone's mode.
-pub fn parse_mode(text: &str) -> CodedResult<ZoneMode> {
+pub(crate) fn parse_mode(text: &str) -> CodedResult<ZoneMode> {
     ZoneMode::named(&input::keyword(text)).ok_or_else(|| error!(InvalidInput, "expected strong, fast or eventual"))
 }
 
 /// A mode's name and meaning. A newer daemon may report one that this build does not know.
-pub fn describe_mode(name: &str) -> String {
+pub(crate) fn describe_mode(name: &str) -> String {
     match ZoneMode::named(name) {
         Some(ZoneMode::Strong) => format!("{name}: a change returns when a quorum has it"),
         Some(ZoneMode::Fast) => format!("{name}: a change can return before a quorum has it, but fsync waits for one"),
@@ -104,7 +104,7 @@ pub fn describe_mode(name: &str) -> String {
 }
 
 /// The name and meaning of a zone's mapping of owners.
-pub fn describe_ids(name: &str) -> String {
+pub(crate) fn describe_ids(name: &str) -> String {
     match ZoneIds::named(name) {
         Some(ZoneIds::Own) => format!("{name}: on each member, the user who mounted it owns the files"),
         Some(ZoneIds::Names) => format!("{name}: files have the same user and group names on every member"),

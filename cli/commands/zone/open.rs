@@ -17,7 +17,7 @@ another zone can only be joined with an invitation.";
 /// Let members of a parent zone join without an invitation
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct OpenArgs {
+pub(crate) struct OpenArgs {
     #[command(flatten)]
     selector: ZoneSelector,
     /// Require an invitation again
@@ -26,7 +26,7 @@ pub struct OpenArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &OpenArgs) -> CommandResult {
+pub(super) fn run(args: &OpenArgs) -> CommandResult {
     args.selector.run("updating the zone", |target, zone| {
         target.send(|name| ZoneRequest::Open { name, open: !args.no })?;
         let message = match args.no {

@@ -32,7 +32,7 @@ in the zone then have no effect here.";
 /// Show or choose the user who owns the files on this machine
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct OwnerArgs {
+pub(crate) struct OwnerArgs {
     #[command(flatten)]
     selector: ZoneSelector,
     /// The local user who takes the place of the zone's owner
@@ -44,7 +44,7 @@ pub struct OwnerArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &OwnerArgs) -> CommandResult {
+pub(super) fn run(args: &OwnerArgs) -> CommandResult {
     args.selector.run("asking the daemon", |target, zone| {
         if args.set.is_some() || args.reset {
             target.send(|name| ZoneRequest::SetOwner { name, owner: args.set })?;
@@ -59,12 +59,12 @@ pub fn run(args: &OwnerArgs) -> CommandResult {
 }
 
 /// A member's choice, in words.
-pub fn describe_owner(Account { uid, gid }: Account) -> String {
+pub(super) fn describe_owner(Account { uid, gid }: Account) -> String {
     format!("on this machine, user {uid} and group {gid} take the owner's place")
 }
 
 /// Parses `USER[:GROUP]`. The default group is the user's primary one, or has the number of a user without an account.
-pub fn parse_account(text: &str) -> CodedResult<Account> {
+pub(crate) fn parse_account(text: &str) -> CodedResult<Account> {
     let (user, group) = match text.split_once(':') {
         Some((user, group)) => (user, Some(group)),
         None => (text, None),
@@ -84,14 +84,14 @@ pub fn parse_account(text: &str) -> CodedResult<Account> {
 }
 
 /// A zone's files belong to somebody other than the person at this machine.
-pub struct OwnerMismatch {
+pub(crate) struct OwnerMismatch {
     pub problem: String,
     pub fix: String,
 }
 
 impl OwnerMismatch {
     /// Compares the owner of the zone at `path` with the user who runs this command, also through sudo.
-    pub fn at(path: &Path) -> Option<OwnerMismatch> {
+    pub(crate) fn at(path: &Path) -> Option<OwnerMismatch> {
         if connect::has_server() || !matches!(probe(path), Liveness::Alive) {
             return None;
         }

@@ -24,7 +24,7 @@ since later changes may exist only there. If one comes back, copy what you need 
 /// Recover a zone that has permanently lost its quorum
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct RecoverArgs {
+pub(crate) struct RecoverArgs {
     /// The zone: its name, an id prefix, or a path inside it. Required with --yes
     zone: Option<PathBuf>,
     /// Another surviving member: its name, or a prefix of its id. May be repeated
@@ -38,7 +38,7 @@ pub struct RecoverArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &RecoverArgs) -> CommandResult {
+pub(super) fn run(args: &RecoverArgs) -> CommandResult {
     args.common.run(args.zone.as_deref(), "recovering the zone", |target, zone| {
         if args.yes && args.zone.is_none() {
             return Err(error!(InvalidInput, "this can't be undone, so name the zone")

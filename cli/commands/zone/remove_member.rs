@@ -27,7 +27,7 @@ still in, and those that it cannot check. With --nested, it fails if any such zo
 /// Remove a member, even if it is down
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, override_usage = "nexus-fuse zone remove-member [OPTIONS] [ZONE] <MEMBER>")]
-pub struct RemoveMemberArgs {
+pub(crate) struct RemoveMemberArgs {
     #[command(flatten)]
     selector: MemberSelector,
     /// Also remove the node from the zones that are mounted inside this one, at any depth
@@ -36,7 +36,7 @@ pub struct RemoveMemberArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &RemoveMemberArgs) -> CommandResult {
+pub(super) fn run(args: &RemoveMemberArgs) -> CommandResult {
     let (target, member) = args.selector.find()?;
     // Once it is removed, the zone no longer knows which node it was.
     let node = Node::identify(&target, &member)?;

@@ -30,7 +30,7 @@ bytes. Pinned content stays, and so does what this node wrote.";
 /// Set how many nodes keep a copy of the content
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, override_usage = "nexus-fuse zone replicas [OPTIONS] [ZONE] <COUNT>")]
-pub struct ReplicasArgs {
+pub(crate) struct ReplicasArgs {
     /// The zone: its name, an id prefix, or a path inside it. Optional if there is only one zone
     #[arg(value_name = "ZONE")]
     first: PathBuf,
@@ -42,7 +42,7 @@ pub struct ReplicasArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &ReplicasArgs) -> CommandResult {
+pub(super) fn run(args: &ReplicasArgs) -> CommandResult {
     args.common.run(args.second.map(|_| &*args.first), "updating the zone", |target, zone| {
         let replicas = args.second.or_else(|| args.first.to_str()?.trim().parse().ok());
         let replicas = replicas.filter(|replicas| (1..=MAX_REPLICAS).contains(replicas)).ok_or_else(|| {
@@ -58,13 +58,13 @@ pub fn run(args: &ReplicasArgs) -> CommandResult {
 /// Free this node's replicas of content that enough other members have
 #[derive(Args, Debug, Clone)]
 #[command(after_help = TRIM_EXAMPLES)]
-pub struct TrimArgs {
+pub(crate) struct TrimArgs {
     #[command(flatten)]
     selector: ZoneSelector,
 }
 
 /// Runs `zone trim`.
-pub fn trim(args: &TrimArgs) -> CommandResult {
+pub(super) fn trim(args: &TrimArgs) -> CommandResult {
     args.selector.run("verifying the other members' copies", |target, zone| {
         let bytes = target.call(calls::trim_zone)?;
         let message = format!("freed {} of surplus replicas of zone {zone}", size(bytes));
@@ -75,7 +75,7 @@ pub fn trim(args: &TrimArgs) -> CommandResult {
 const MAX_REPLICAS: u32 = 16;
 
 /// Parses a replication factor.
-pub fn parse_replicas(text: &str) -> CodedResult<u32> {
+pub(crate) fn parse_replicas(text: &str) -> CodedResult<u32> {
     let replicas = u32::try_from(input::count(text).or_code(ErrorCode::InvalidInput)?)
         .ok()
         .filter(|replicas| (1..=MAX_REPLICAS).contains(replicas));

@@ -27,7 +27,7 @@ LAG is the number of log entries that a member is behind. If several zones match
 /// Show a zone's health and members
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct StatusArgs {
+pub(crate) struct StatusArgs {
     #[command(flatten)]
     selector: ZoneSelector,
     /// Also show the Raft term and storage internals
@@ -36,7 +36,7 @@ pub struct StatusArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &StatusArgs) -> CommandResult {
+pub(super) fn run(args: &StatusArgs) -> CommandResult {
     let (word, mount) = (args.selector.zone.as_deref(), args.selector.common.mount.as_deref());
     let (listed, volume, wanted, error) = match Target::find(word, mount) {
         Ok(target) => (target.volume.call(calls::probe_zones())?, target.volume, Some(target.key), None),

@@ -16,13 +16,13 @@ Run this on the current leader.";
 /// Make another member the leader
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, override_usage = "nexus-fuse zone transfer-leader [OPTIONS] [ZONE] <MEMBER>")]
-pub struct TransferLeaderArgs {
+pub(crate) struct TransferLeaderArgs {
     #[command(flatten)]
     selector: MemberSelector,
 }
 
 /// Runs the command.
-pub fn run(args: &TransferLeaderArgs) -> CommandResult {
+pub(super) fn run(args: &TransferLeaderArgs) -> CommandResult {
     args.selector.run("transferring leadership", |target, zone, member| {
         target.send(|name| ZoneRequest::TransferLeader { name, member: member.to_owned() })?;
         Ok(format!("{member} is now the leader of zone {zone}"))

@@ -23,13 +23,13 @@ brings it back.";
 /// Unmount a zone from a directory
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct UnmountArgs {
+pub(crate) struct UnmountArgs {
     #[command(flatten)]
     selector: ZoneSelector,
 }
 
 /// Runs the command.
-pub fn run(args: &UnmountArgs) -> CommandResult {
+pub(super) fn run(args: &UnmountArgs) -> CommandResult {
     let ZoneSelector { zone, common } = &args.selector;
     // Try the argument as a path first: it may be the mount point of a zone that this node has not joined.
     let by_path = zone.as_deref().and_then(|path| lookup::of_path(path).ok());

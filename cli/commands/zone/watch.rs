@@ -27,7 +27,7 @@ never delays the zone.";
 /// Print changes in a zone as they happen
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct WatchArgs {
+pub(crate) struct WatchArgs {
     #[command(flatten)]
     selector: ZoneSelector,
     /// Resume after the line that began with this cursor [default: now]
@@ -42,7 +42,7 @@ pub struct WatchArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &WatchArgs) -> CommandResult {
+pub(super) fn run(args: &WatchArgs) -> CommandResult {
     /// How long one request waits for a change.
     const WAIT_MS: u64 = 5000;
     let ZoneSelector { zone, common } = &args.selector;

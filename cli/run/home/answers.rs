@@ -14,7 +14,7 @@ use super::store::{self, Store};
 use crate::machine::Machine;
 use crate::preset::PROJECT;
 
-pub struct AnswerFile {
+pub(crate) struct AnswerFile {
     pub path: PathBuf,
     questions: Vec<Question>,
     /// The run's file at the last look, and at first what it starts with.
@@ -40,7 +40,7 @@ struct Answer {
 impl AnswerFile {
     /// Takes the user's file, leaves out the entries of other projects, and adds the kept answers. `dirs` are the paths
     /// under which an agent may list the project. Returns `None` if the file cannot be parsed.
-    pub fn plan(
+    pub(crate) fn plan(
         path: &Path,
         keys: &[String],
         dirs: &[PathBuf],
@@ -90,7 +90,7 @@ impl AnswerFile {
     }
 
     /// Keeps the answers that have changed in the run's file.
-    pub fn follow(&mut self, content: Vec<u8>) -> io::Result<()> {
+    pub(crate) fn follow(&mut self, content: Vec<u8>) -> io::Result<()> {
         if content == self.content {
             return Ok(());
         }

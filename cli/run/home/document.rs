@@ -4,12 +4,12 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 
-pub fn is_toml(path: &Path) -> bool {
+pub(crate) fn is_toml(path: &Path) -> bool {
     path.extension() == Some("toml".as_ref())
 }
 
 /// An empty file is an empty table.
-pub fn parse(path: &Path, content: &[u8]) -> Option<Value> {
+pub(crate) fn parse(path: &Path, content: &[u8]) -> Option<Value> {
     if content.trim_ascii().is_empty() {
         Some(Value::Object(Map::new()))
     } else if is_toml(path) {
@@ -19,7 +19,7 @@ pub fn parse(path: &Path, content: &[u8]) -> Option<Value> {
     }
 }
 
-pub fn encode(path: &Path, document: &Value) -> Option<Vec<u8>> {
+pub(crate) fn encode(path: &Path, document: &Value) -> Option<Vec<u8>> {
     if is_toml(path) {
         toml::to_string(document).ok().map(String::into_bytes)
     } else {
@@ -28,20 +28,20 @@ pub fn encode(path: &Path, document: &Value) -> Option<Vec<u8>> {
 }
 
 /// The names in a key such as `auth.token`.
-pub fn split(key: &str) -> Vec<String> {
+pub(crate) fn split(key: &str) -> Vec<String> {
     key.split('.').map(str::to_owned).collect()
 }
 
-pub fn get<'a>(document: &'a Value, key: &[String]) -> Option<&'a Value> {
+pub(crate) fn get<'a>(document: &'a Value, key: &[String]) -> Option<&'a Value> {
     key.iter().try_fold(document, |value, name| value.get(name))
 }
 
-pub fn table_mut<'a>(document: &'a mut Value, key: &[String]) -> Option<&'a mut Map<String, Value>> {
+pub(super) fn table_mut<'a>(document: &'a mut Value, key: &[String]) -> Option<&'a mut Map<String, Value>> {
     key.iter().try_fold(document, |value, name| value.get_mut(name))?.as_object_mut()
 }
 
 /// Sets a key, unless something other than a table is on the way.
-pub fn set(document: &mut Value, key: &[String], value: Value) {
+pub(crate) fn set(document: &mut Value, key: &[String], value: Value) {
     let mut place = document;
     for name in key {
         if place.is_null() {
@@ -53,7 +53,7 @@ pub fn set(document: &mut Value, key: &[String], value: Value) {
     *place = value;
 }
 
-pub fn remove(document: &mut Value, key: &[String]) {
+pub(crate) fn remove(document: &mut Value, key: &[String]) {
     if let Some((name, parent)) = key.split_last()
         && let Some(table) = table_mut(document, parent)
     {
@@ -62,13 +62,13 @@ pub fn remove(document: &mut Value, key: &[String]) {
 }
 
 /// A string in a document.
-pub struct Text {
+pub(crate) struct Text {
     /// The names that lead to it. An array adds none.
     pub key: Vec<String>,
     pub value: String,
 }
 
-pub fn texts(document: &Value) -> Vec<Text> {
+pub(crate) fn texts(document: &Value) -> Vec<Text> {
     match document {
         Value::String(value) => vec![Text { key: Vec::new(), value: value.clone() }],
         Value::Array(items) => items.iter().flat_map(texts).collect(),

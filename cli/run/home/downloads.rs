@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use super::store::{Record, Store, Stores};
 use super::tree::{self, Measure};
 
-pub const DEFAULT_LIMIT_BYTES: u64 = 10 << 30;
+pub(crate) const DEFAULT_LIMIT_BYTES: u64 = 10 << 30;
 /// Caches that take longer than this to measure are measured only once in [`MEASURE_INTERVAL`].
 const QUICK: Duration = Duration::from_millis(100);
 const MEASURE_INTERVAL: Duration = Duration::from_secs(15 * 60);
@@ -34,13 +34,13 @@ fn units(store: &Store, record: &Record) -> Vec<Unit> {
 }
 
 /// Without a record that can be read, nothing counts as a download.
-pub fn size_bytes(store: &Store) -> u64 {
+pub(super) fn size_bytes(store: &Store) -> u64 {
     store.record().map_or(0, |record| units(store, &record).iter().map(|unit| unit.measure.size_bytes).sum())
 }
 
 /// Removes the least recently used downloads of a locked store that is not in use, until `wanted_bytes` are free.
 /// Returns how many are.
-pub fn free(store: &Store, wanted_bytes: u64) -> io::Result<u64> {
+pub(super) fn free(store: &Store, wanted_bytes: u64) -> io::Result<u64> {
     let mut record = store.record()?;
     let mut units = units(store, &record);
     units.sort_by_key(|unit| unit.measure.used_sec);
@@ -64,7 +64,7 @@ pub fn free(store: &Store, wanted_bytes: u64) -> io::Result<u64> {
 }
 
 /// Measures the store of a run that has ended, and frees what is over the limit. Returns the bytes freed.
-pub fn trim(stores: &Stores, own: &Store, limit_bytes: u64) -> io::Result<u64> {
+pub(crate) fn trim(stores: &Stores, own: &Store, limit_bytes: u64) -> io::Result<u64> {
     if update_size(own)? == 0 {
         return Ok(0);
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// A part of a project's store.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Area {
+pub(crate) enum Area {
     /// Work, which the later runs of all presets see. Each branch has its own.
     Files,
     /// The state of tools. It may hold a login, so each preset has its own.
@@ -19,16 +19,16 @@ pub enum Area {
 
 /// Paths relative to the home directory, each with all that is beneath it.
 #[derive(Serialize, Deserialize, Clone, Default)]
-pub struct Subtrees(pub Vec<RawPath>);
+pub(crate) struct Subtrees(pub Vec<RawPath>);
 
 impl Subtrees {
-    pub fn contains(&self, path: &Path) -> bool {
+    pub(super) fn contains(&self, path: &Path) -> bool {
         self.0.iter().any(|top| path.starts_with(&top.0))
     }
 }
 
 #[derive(Serialize, Deserialize, Clone, Default)]
-pub struct Layout {
+pub(crate) struct Layout {
     /// The canonical home directory.
     pub home: RawPath,
     pub preset: String,
@@ -51,13 +51,13 @@ pub struct Layout {
 }
 
 /// Whether a relative path starts with a dot.
-pub fn is_dotfile(path: &Path) -> bool {
+pub(crate) fn is_dotfile(path: &Path) -> bool {
     path.as_os_str().as_bytes().starts_with(b".")
 }
 
 impl Layout {
     /// The area that keeps a path, if any does.
-    pub fn area_of(&self, path: &Path) -> Option<Area> {
+    pub(super) fn area_of(&self, path: &Path) -> Option<Area> {
         if self.temporary.contains(path) || self.logins.contains(path) {
             None
         } else if self.is_inactive(path) {
@@ -91,13 +91,13 @@ impl Layout {
     }
 
     /// Whether a link at this path would decide what a later run finds at an inactive path or in `PATH`.
-    pub fn leads_to_settings(&self, path: &Path) -> bool {
+    pub(super) fn leads_to_settings(&self, path: &Path) -> bool {
         let inactive = self.inactive.0.iter().map(|top| top.0.as_path());
         inactive.chain(self.search_path_at_home()).any(|guarded| guarded.starts_with(path))
     }
 
     /// Whether the user should hear that an inactive file has no effect. Agents unpack their own into dot folders.
-    pub fn is_users_setting(&self, path: &Path) -> bool {
+    pub(super) fn is_users_setting(&self, path: &Path) -> bool {
         let mut below = self.settings.0.iter().filter_map(|top| path.strip_prefix(&top.0).ok());
         below.any(|rest| !is_dotfile(rest))
             || self.inactive.0.iter().any(|top| top.0 == path)
@@ -106,7 +106,7 @@ impl Layout {
     }
 
     /// The folder of an area, relative to the store.
-    pub fn folder(&self, area: Area) -> PathBuf {
+    pub(crate) fn folder(&self, area: Area) -> PathBuf {
         match (area, &self.branch) {
             (Area::Files, None) => "files".into(),
             (Area::Files, Some(name)) => format!("files@{}", name.replace('%', "%25").replace('/', "%2F")).into(),

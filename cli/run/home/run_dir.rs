@@ -30,7 +30,7 @@ const MANIFEST: &str = "manifest.json";
 const MAX_COMPARED_BYTES: u64 = 1 << 20;
 
 /// All methods need the store's lock.
-pub struct RunDir {
+pub(crate) struct RunDir {
     store: Store,
     dir: PathBuf,
     /// Tells other processes that the run is open.
@@ -39,7 +39,7 @@ pub struct RunDir {
 
 /// What the user should hear about a run's home directory.
 #[derive(Default)]
-pub struct Saved {
+pub(crate) struct Saved {
     /// For each folder of the store, the paths of the sandbox whose new content it has.
     pub work: BTreeMap<PathBuf, BTreeSet<PathBuf>>,
     /// Like `work`, for the settings that later runs do not see.
@@ -118,14 +118,14 @@ impl Entry {
 }
 
 impl RunDir {
-    pub fn create(store: &Store) -> io::Result<RunDir> {
+    pub(crate) fn create(store: &Store) -> io::Result<RunDir> {
         let run = RunDir::claim(store, store.runs().join(nanoseconds(SystemTime::now()).to_string()))?;
         DirBuilder::new().mode(0o700).create(run.home())?;
         Ok(run)
     }
 
     /// The folders of the runs that were killed, oldest first.
-    pub fn abandoned(store: &Store) -> io::Result<Vec<RunDir>> {
+    pub(crate) fn abandoned(store: &Store) -> io::Result<Vec<RunDir>> {
         let mut dirs = tree::children(&store.runs());
         dirs.retain(|dir| !store::is_locked(&dir.join(LOCK)));
         dirs.sort();
@@ -136,7 +136,7 @@ impl RunDir {
         Ok(RunDir { store: store.clone(), lock: Mutex::new(Some(store::lock(&dir.join(LOCK))?)), dir })
     }
 
-    pub fn home(&self) -> PathBuf {
+    pub(crate) fn home(&self) -> PathBuf {
         self.dir.join("home")
     }
 
@@ -146,7 +146,7 @@ impl RunDir {
     }
 
     /// Adds the kept files to what the sandbox has made. Returns how many entries there are.
-    pub fn restore(&self, mut layout: Layout) -> io::Result<usize> {
+    pub(crate) fn restore(&self, mut layout: Layout) -> io::Result<usize> {
         let home = self.home();
         let mut entries = Vec::new();
         // The directories that the command will see. An empty one of the sandbox's is a mount point.
@@ -186,7 +186,7 @@ impl RunDir {
     }
 
     /// Keeps what the command has written, and removes the folder.
-    pub fn save(&self) -> io::Result<Saved> {
+    pub(crate) fn save(&self) -> io::Result<Saved> {
         let path = self.dir.join(MANIFEST);
         let mut saved = Saved::default();
         // Without a manifest, the command has not started.
@@ -204,7 +204,7 @@ impl RunDir {
     }
 
     /// Leaves a folder that cannot be saved to the user. Returns where its files are.
-    pub fn set_aside(&self) -> PathBuf {
+    pub(crate) fn set_aside(&self) -> PathBuf {
         let target = self.folder_in("unsaved");
         match store::create_parent(&target).and_then(|()| fs::rename(&self.dir, &target)) {
             Ok(()) => target.join("home"),

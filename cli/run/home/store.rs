@@ -19,19 +19,19 @@ use crate::machine::Machine;
 use crate::preset::absolute;
 
 /// The name of the lock file, in a store and in the folder of a run.
-pub const LOCK: &str = "lock";
+pub(super) const LOCK: &str = "lock";
 const RECORD: &str = "project.json";
 
 /// Where a user's stores are.
 #[derive(Clone)]
-pub struct Stores {
+pub(crate) struct Stores {
     /// The user's [`PrivateFolder`], which every sandbox hides.
     private: PathBuf,
     pub caches: PathBuf,
 }
 
 #[derive(Clone)]
-pub struct Store {
+pub(crate) struct Store {
     pub dir: PathBuf,
     pub cache_dir: PathBuf,
 }
@@ -39,7 +39,7 @@ pub struct Store {
 /// What the runs of a project have said about its store. No command can write it.
 #[derive(Serialize, Deserialize, Default, Clone, PartialEq)]
 #[serde(default)]
-pub struct Record {
+pub(crate) struct Record {
     pub project: Option<RawPath>,
     /// The root commits of the project's repository.
     pub roots: BTreeSet<String>,
@@ -56,7 +56,7 @@ pub struct Record {
 }
 
 impl Stores {
-    pub fn of_user(machine: &Machine) -> CodedResult<Stores> {
+    pub(crate) fn of_user(machine: &Machine) -> CodedResult<Stores> {
         let home = absolute("~".as_ref(), machine)?;
         let dir = |variable: &str, default: &str| machine.path_variable(variable).unwrap_or_else(|| home.join(default));
         Ok(Stores {
@@ -69,7 +69,7 @@ impl Stores {
         self.private.join("homes")
     }
 
-    pub fn of_project(&self, project: &Path) -> Store {
+    pub(crate) fn of_project(&self, project: &Path) -> Store {
         self.by_key(PrivateFolder::key(project).as_ref())
     }
 
@@ -78,14 +78,14 @@ impl Stores {
     }
 
     /// All stores, also those of release 0.2.0, which have only caches.
-    pub fn all(&self) -> Vec<Store> {
+    pub(super) fn all(&self) -> Vec<Store> {
         let dirs = [tree::children(&self.homes()), tree::children(&self.caches)].concat();
         let keys: BTreeSet<_> = dirs.iter().filter_map(|dir| dir.file_name()).collect();
         keys.into_iter().map(|key| self.by_key(key)).collect()
     }
 
     /// Whether some run has had this canonical path as its project.
-    pub fn was_project(&self, dir: &Path, machine: &Machine) -> bool {
+    pub(crate) fn was_project(&self, dir: &Path, machine: &Machine) -> bool {
         let store = self.of_project(dir);
         machine.exists(&store.dir)
             || machine.exists(&store.cache_dir)
@@ -93,35 +93,35 @@ impl Stores {
     }
 
     /// The file that a run locks while it changes a login of the user's.
-    pub fn login_lock(&self) -> PathBuf {
+    pub(crate) fn login_lock(&self) -> PathBuf {
         self.private.join("logins.lock")
     }
 }
 
 impl Store {
     /// Waits until no other process changes the store, and keeps them out until the result is dropped.
-    pub fn lock(&self) -> io::Result<File> {
+    pub(crate) fn lock(&self) -> io::Result<File> {
         lock(&self.dir.join(LOCK))
     }
 
     /// What is mounted at a path of a preset's `history`. No such path is in another, where a command could redirect it.
-    pub fn history(&self, target: &Path) -> PathBuf {
+    pub(crate) fn history(&self, target: &Path) -> PathBuf {
         let name = target.file_name().unwrap_or_default().display();
         self.dir.join("history").join(format!("{name}-{}", PrivateFolder::key(target)))
     }
 
     /// The parent of the runs' own folders.
-    pub fn runs(&self) -> PathBuf {
+    pub(super) fn runs(&self) -> PathBuf {
         self.dir.join("runs")
     }
 
     /// Whether a run is open. The answer holds while the store is locked.
-    pub fn is_in_use(&self) -> bool {
+    pub(crate) fn is_in_use(&self) -> bool {
         tree::children(&self.runs()).iter().any(|dir| is_locked(&dir.join(LOCK)))
     }
 
     /// Moves all that it has to a store that no run uses, and returns that. It must be locked.
-    pub fn set_aside(&self) -> io::Result<Store> {
+    pub(crate) fn set_aside(&self) -> io::Result<Store> {
         let suffix = format!("replaced-{}", SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis());
         let aside = Store { dir: self.dir.with_extension(&suffix), cache_dir: self.cache_dir.with_extension(&suffix) };
         aside.write_record(&self.record()?)?;
@@ -137,24 +137,24 @@ impl Store {
         Ok(aside)
     }
 
-    pub fn record(&self) -> io::Result<Record> {
+    pub(crate) fn record(&self) -> io::Result<Record> {
         Ok(state_file::read(&self.dir.join(RECORD), |json| serde_json::from_slice(json))?.unwrap_or_default())
     }
 
-    pub fn write_record(&self, record: &Record) -> io::Result<()> {
+    pub(crate) fn write_record(&self, record: &Record) -> io::Result<()> {
         replace(&self.dir.join(RECORD), &serde_json::to_vec(record)?)
     }
 }
 
 /// Locks a file, which is created if need be.
-pub fn lock(path: &Path) -> io::Result<File> {
+pub(crate) fn lock(path: &Path) -> io::Result<File> {
     create_parent(path)?;
     let file = File::options().append(true).create(true).open(path)?;
     file.lock()?;
     Ok(file)
 }
 
-pub fn is_locked(path: &Path) -> bool {
+pub(super) fn is_locked(path: &Path) -> bool {
     match File::open(path) {
         Ok(file) => file.try_lock_shared().is_err(),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
@@ -162,11 +162,11 @@ pub fn is_locked(path: &Path) -> bool {
 }
 
 /// Replaces a file in one step. Only the user can read it.
-pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     create_parent(path)?;
     AtomicFile::new(path).mode(0o600).unique_temporary().write(content, SyncScope::Content).map(drop)
 }
 
-pub fn create_parent(path: &Path) -> io::Result<()> {
+pub(super) fn create_parent(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))
 }

@@ -7,18 +7,18 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The paths in a directory, and none if it cannot be read.
-pub fn children(dir: &Path) -> Vec<PathBuf> {
+pub(super) fn children(dir: &Path) -> Vec<PathBuf> {
     dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
-pub fn is_dir(path: &Path) -> bool {
+pub(super) fn is_dir(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir())
 }
 
 /// All entries by their relative paths, so that parents come first. No command may have the tree meanwhile.
 ///
 /// It gives the owner full access to each directory: Go, for one, leaves read-only ones.
-pub fn list(top: &Path) -> io::Result<BTreeMap<PathBuf, Metadata>> {
+pub(super) fn list(top: &Path) -> io::Result<BTreeMap<PathBuf, Metadata>> {
     let mut entries = BTreeMap::new();
     let mut dirs = Vec::from_iter(is_dir(top).then(PathBuf::new));
     while let Some(relative) = dirs.pop() {
@@ -41,7 +41,7 @@ pub fn list(top: &Path) -> io::Result<BTreeMap<PathBuf, Metadata>> {
 }
 
 /// Removes whatever is at a path, if anything is.
-pub fn remove(path: &Path) -> io::Result<()> {
+pub(super) fn remove(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path).or_else(|_| {
@@ -53,14 +53,14 @@ pub fn remove(path: &Path) -> io::Result<()> {
 }
 
 #[derive(Default)]
-pub struct Measure {
+pub(crate) struct Measure {
     pub size_bytes: u64,
     /// When a file was last read or changed, since the epoch.
     pub used_sec: i64,
 }
 
 /// Measures the files that can be reached. It changes nothing, so a command may have the tree meanwhile.
-pub fn measure(top: &Path) -> Measure {
+pub(super) fn measure(top: &Path) -> Measure {
     let mut total = Measure::default();
     let mut paths = vec![top.to_owned()];
     while let Some(path) = paths.pop() {

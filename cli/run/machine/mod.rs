@@ -15,7 +15,7 @@ use nexus_sandbox::Resolved;
 use rustix::fs::FileType;
 
 /// The questions whose answers cannot be collected in advance. Paths are absolute, except for `expand`.
-pub trait Host {
+pub(crate) trait Host {
     /// Follows the links of a path that exists.
     fn resolve(&self, path: &Path) -> io::Result<Resolved>;
     /// Follows links.
@@ -39,7 +39,7 @@ pub trait Host {
 }
 
 #[derive(Clone, Copy)]
-pub struct Stat {
+pub(crate) struct Stat {
     pub kind: FileType,
     pub uid: u32,
     pub mode: u32,
@@ -47,14 +47,14 @@ pub struct Stat {
     pub size_bytes: u64,
 }
 
-pub struct Entry {
+pub(crate) struct Entry {
     pub path: PathBuf,
     /// A link is not followed.
     pub kind: FileType,
 }
 
 #[derive(Clone)]
-pub struct GitSetting {
+pub(crate) struct GitSetting {
     /// Whether it is the user's, and not the system's or a repository's.
     pub is_global: bool,
     pub file: PathBuf,
@@ -62,7 +62,7 @@ pub struct GitSetting {
     pub value: String,
 }
 
-pub struct Machine {
+pub(crate) struct Machine {
     pub host: Box<dyn Host>,
     pub env: BTreeMap<OsString, OsString>,
     /// Canonical. It is missing if the directory has been removed.
@@ -79,7 +79,7 @@ pub struct Machine {
 
 impl Machine {
     /// Makes a path absolute, and follows no link.
-    pub fn absolute(&self, typed: &Path) -> io::Result<PathBuf> {
+    pub(crate) fn absolute(&self, typed: &Path) -> io::Result<PathBuf> {
         match &self.current_dir {
             _ if typed.is_absolute() => Ok(typed.components().collect()),
             Some(dir) if !typed.as_os_str().is_empty() => Ok(dir.join(typed).components().collect()),
@@ -88,7 +88,7 @@ impl Machine {
     }
 
     /// Follows the links of a path that exists or is planned.
-    pub fn resolve(&self, typed: &Path) -> CodedResult<Resolved> {
+    pub(crate) fn resolve(&self, typed: &Path) -> CodedResult<Resolved> {
         let resolved = self.absolute(typed).and_then(|path| self.host.resolve(&path));
         let resolved = resolved.or_else(|error| self.resolve_planned(typed).ok_or(error));
         resolved.with_context(|| format!("cannot access {}", typed.display()))
@@ -102,7 +102,7 @@ impl Machine {
     }
 
     /// Follows the links of a path that need not exist, except in its last component.
-    pub fn resolve_parents(&self, typed: &Path) -> Option<Resolved> {
+    pub(crate) fn resolve_parents(&self, typed: &Path) -> Option<Resolved> {
         let path = self.absolute(typed).ok()?;
         for dir in path.ancestors().skip(usize::from(path.file_name().is_some())) {
             let Ok(mut resolved) = self.host.resolve(dir) else { continue };
@@ -118,17 +118,17 @@ impl Machine {
         None
     }
 
-    pub fn canonical(&self, typed: &Path) -> Option<PathBuf> {
+    pub(crate) fn canonical(&self, typed: &Path) -> Option<PathBuf> {
         Some(self.resolve(typed).ok()?.path)
     }
 
     /// The canonical path, or the given one if it does not exist.
-    pub fn canonical_or_same(&self, typed: &Path) -> PathBuf {
+    pub(crate) fn canonical_or_same(&self, typed: &Path) -> PathBuf {
         self.canonical(typed).unwrap_or_else(|| typed.to_owned())
     }
 
     /// The canonical forms of those of `paths` that exist.
-    pub fn all_canonical<'a>(&self, paths: impl IntoIterator<Item = &'a PathBuf>) -> Vec<PathBuf> {
+    pub(crate) fn all_canonical<'a>(&self, paths: impl IntoIterator<Item = &'a PathBuf>) -> Vec<PathBuf> {
         paths.into_iter().filter_map(|path| self.canonical(path)).collect()
     }
 
@@ -139,34 +139,34 @@ impl Machine {
         self.resolve_planned(typed).and(Some(FileType::Directory))
     }
 
-    pub fn exists(&self, typed: &Path) -> bool {
+    pub(crate) fn exists(&self, typed: &Path) -> bool {
         self.kind(typed).is_some()
     }
 
-    pub fn is_dir(&self, typed: &Path) -> bool {
+    pub(crate) fn is_dir(&self, typed: &Path) -> bool {
         self.kind(typed) == Some(FileType::Directory)
     }
 
-    pub fn is_file(&self, typed: &Path) -> bool {
+    pub(crate) fn is_file(&self, typed: &Path) -> bool {
         self.kind(typed) == Some(FileType::RegularFile)
     }
 
-    pub fn variable(&self, name: &str) -> Option<&OsString> {
+    pub(crate) fn variable(&self, name: &str) -> Option<&OsString> {
         self.env.get(OsStr::new(name))
     }
 
     /// The value of a variable, if that is an absolute path.
-    pub fn path_variable(&self, name: &str) -> Option<PathBuf> {
+    pub(crate) fn path_variable(&self, name: &str) -> Option<PathBuf> {
         self.variable(name).map(PathBuf::from).filter(|path| path.is_absolute())
     }
 
     /// The directories of `PATH`.
-    pub fn search_path(&self) -> Vec<PathBuf> {
+    pub(crate) fn search_path(&self) -> Vec<PathBuf> {
         std::env::split_paths(&self.variable("PATH").cloned().unwrap_or_default()).collect()
     }
 
     /// Expands `~`, `~USER` and `$HOME` at the start of a pattern. A name such as `~*` is left alone.
-    pub fn expand_pattern(&self, pattern: &str) -> Option<String> {
+    pub(crate) fn expand_pattern(&self, pattern: &str) -> Option<String> {
         let (first, rest) = pattern.split_at(pattern.find('/').unwrap_or(pattern.len()));
         let is_home = matches!(first, "~" | "$HOME" | "${HOME}") || first.starts_with('~') && !rest.is_empty();
         if !is_home {
@@ -177,7 +177,7 @@ impl Machine {
     }
 
     /// Finds a program as a shell would. A relative result does not count, so that a project cannot supply the program.
-    pub fn find_program(&self, program: &OsStr) -> Option<PathBuf> {
+    pub(crate) fn find_program(&self, program: &OsStr) -> Option<PathBuf> {
         let path = if program.as_bytes().contains(&b'/') {
             PathBuf::from(program)
         } else {
@@ -187,7 +187,7 @@ impl Machine {
     }
 
     /// What a sandbox needs of a program: its npm tree or Python environment, if it has one, and its file.
-    pub fn installation(&self, program: &OsStr) -> Vec<PathBuf> {
+    pub(crate) fn installation(&self, program: &OsStr) -> Vec<PathBuf> {
         let Some(path) = self.find_program(program) else { return Vec::new() };
         let real = self.canonical_or_same(&path);
         let is_package = |dir: &&Path| dir.ends_with("node_modules") || self.exists(&dir.join("pyvenv.cfg"));

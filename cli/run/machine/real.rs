@@ -15,7 +15,7 @@ use rustix::fs::{Access, FileType};
 use super::{Entry, GitSetting, Host, Machine, Stat};
 
 impl Machine {
-    pub fn of_process() -> Machine {
+    pub(crate) fn of_process() -> Machine {
         Machine {
             host: Box::new(RealHost),
             env: std::env::vars_os().collect(),

@@ -10,9 +10,9 @@ use rustix::fs::FileType;
 
 use super::{Entry, GitSetting, Host, Machine, Stat};
 
-pub const HOME: &str = "/home/me";
+pub(crate) const HOME: &str = "/home/me";
 /// A volume is mounted here. It is another device than the rest.
-pub const VOLUME: &str = "/mnt/nexus";
+pub(crate) const VOLUME: &str = "/mnt/nexus";
 
 struct Node {
     kind: FileType,
@@ -23,7 +23,7 @@ struct MemoryHost(BTreeMap<PathBuf, Node>);
 
 /// A machine of an ordinary user who is in `~/app`. Each file is `DIR/`, `FILE`, `FILE: CONTENT`, `LINK -> TARGET` or
 /// `SOCKET=`, and has its parents.
-pub fn machine(files: &[&str]) -> Machine {
+pub(crate) fn machine(files: &[&str]) -> Machine {
     let mut nodes = BTreeMap::new();
     for line in ["~/app/", "/mnt/nexus/app/", "/usr/bin/"].iter().chain(files) {
         let line = line.replace('~', HOME);

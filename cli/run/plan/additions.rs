@@ -8,7 +8,7 @@ use crate::creation::Creation;
 
 /// The first four fields are those of [`nexus_sandbox::Sandbox`].
 #[derive(Default)]
-pub struct Additions {
+pub(crate) struct Additions {
     pub read_if_present: Vec<PathBuf>,
     pub hide: Vec<PathBuf>,
     pub binds: Vec<Bind>,
@@ -17,6 +17,6 @@ pub struct Additions {
 }
 
 /// Shows a path of the host, writable, at the same path.
-pub fn in_place(path: PathBuf) -> Bind {
+pub(super) fn in_place(path: PathBuf) -> Bind {
     Bind { source: path.clone(), target: path }
 }

@@ -39,7 +39,7 @@ const MIRRORS: [(&str, &[&str]); 4] = [
 ];
 
 /// `env` has the command's variables, and `top` is where it sees its view.
-pub fn allow(
+pub(super) fn allow(
     policy: &mut Policy,
     env: &BTreeMap<OsString, OsString>,
     top: &Path,
@@ -83,7 +83,7 @@ pub fn allow(
 }
 
 /// The host of the first of a key's `secret_hosts` that is set, so that a gateway's key does not go to the model's maker.
-pub fn host_of_secret(
+pub(super) fn host_of_secret(
     name: &str,
     policy: &Policy,
     env: &BTreeMap<OsString, OsString>,
@@ -167,7 +167,7 @@ fn value_in_line(line: &str, key: &str) -> Option<String> {
 }
 
 /// Removes comments and trailing commas.
-pub fn strict_json(mut rest: &str) -> String {
+pub(super) fn strict_json(mut rest: &str) -> String {
     let mut json = String::new();
     let mut is_in_string = false;
     loop {

@@ -7,7 +7,7 @@ use crate::machine::Machine;
 use crate::rules::Rules;
 
 /// Each list has the [`forms`] of its paths.
-pub struct Flags<'a> {
+pub(crate) struct Flags<'a> {
     read: Vec<PathBuf>,
     write: Vec<PathBuf>,
     read_only: Vec<PathBuf>,
@@ -17,7 +17,7 @@ pub struct Flags<'a> {
 }
 
 /// Where a path is, and if it is a link, where it leads.
-pub fn forms(path: &Path, machine: &Machine) -> Vec<PathBuf> {
+pub(super) fn forms(path: &Path, machine: &Machine) -> Vec<PathBuf> {
     let mut forms = Vec::from_iter(machine.resolve_parents(path).map(|resolved| resolved.path));
     forms.extend(machine.canonical(path));
     forms.dedup();
@@ -25,7 +25,7 @@ pub fn forms(path: &Path, machine: &Machine) -> Vec<PathBuf> {
 }
 
 /// Whether showing the canonical `dirs` shows a path. The home directory stays hidden when its parent is shown.
-pub fn is_within(path: &Path, dirs: &[PathBuf], machine: &Machine) -> bool {
+pub(super) fn is_within(path: &Path, dirs: &[PathBuf], machine: &Machine) -> bool {
     if dirs.is_empty() {
         return false;
     }
@@ -36,7 +36,7 @@ pub fn is_within(path: &Path, dirs: &[PathBuf], machine: &Machine) -> bool {
 
 impl<'a> Flags<'a> {
     /// `own` are the rules without the preset's, and `top` is where the view is.
-    pub fn new(own: &Rules, host: &HostPaths, top: &Path, machine: &'a Machine) -> Flags<'a> {
+    pub(super) fn new(own: &Rules, host: &HostPaths, top: &Path, machine: &'a Machine) -> Flags<'a> {
         let on_host = |paths: &[PathBuf]| -> Vec<PathBuf> {
             paths.iter().flat_map(|path| forms(path, machine)).filter(|path| !path.starts_with(top)).collect()
         };
@@ -50,29 +50,29 @@ impl<'a> Flags<'a> {
     }
 
     /// Whether the command gets the user's own file at a path.
-    pub fn shows(&self, path: &Path) -> bool {
+    pub(super) fn shows(&self, path: &Path) -> bool {
         is_within(path, &self.read, self.machine) || is_within(path, &self.write, self.machine)
     }
 
-    pub fn shows_only_to_read(&self, path: &Path) -> bool {
+    pub(super) fn shows_only_to_read(&self, path: &Path) -> bool {
         self.shows(path) && !is_within(path, &self.write, self.machine)
     }
 
-    pub fn hides(&self, path: &Path) -> bool {
+    pub(super) fn hides(&self, path: &Path) -> bool {
         self.covers(&self.hide, path)
     }
 
-    pub fn protects(&self, path: &Path) -> bool {
+    pub(super) fn protects(&self, path: &Path) -> bool {
         self.covers(&self.read_only, path)
     }
 
     /// Whether a preset must put nothing of its own at a path.
-    pub fn decide(&self, path: &Path) -> bool {
+    pub(super) fn decide(&self, path: &Path) -> bool {
         self.shows(path) || self.hides(path)
     }
 
     /// The paths beneath a directory that must not be changed.
-    pub fn protected_in(&self, dir: &Path) -> Vec<PathBuf> {
+    pub(super) fn protected_in(&self, dir: &Path) -> Vec<PathBuf> {
         let dir = self.machine.canonical_or_same(dir);
         let paths = self.machine.all_canonical(&self.read_only);
         paths.into_iter().filter(|path| path.starts_with(&dir) && !self.hides(path)).collect()

@@ -15,7 +15,7 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_ENTRIES: usize = 256;
 
 /// The git directories of a working tree, by their canonical paths. For a submodule, both are the same.
-pub struct GitLink {
+pub(crate) struct GitLink {
     /// Has its `HEAD` and index.
     pub own: PathBuf,
     /// Has the objects, the branches and the configuration.
@@ -24,7 +24,7 @@ pub struct GitLink {
 
 impl GitLink {
     /// An earlier command may have written anything in `dir`, so a repository outside it must link back.
-    pub fn at(dir: &Path, machine: &Machine) -> Option<GitLink> {
+    pub(super) fn at(dir: &Path, machine: &Machine) -> Option<GitLink> {
         let own = follow(dir, ".git", machine)?;
         let common = follow(&own, "commondir", machine).unwrap_or_else(|| own.clone());
         let link = GitLink { own, common };
@@ -38,29 +38,29 @@ impl GitLink {
         (links_back && is_repository && !link.own.starts_with(dir)).then_some(link)
     }
 
-    pub fn is_worktree(&self) -> bool {
+    pub(super) fn is_worktree(&self) -> bool {
         self.own != self.common
     }
 
     /// What users call the working tree.
-    pub fn noun(&self) -> &'static str {
+    pub(super) fn noun(&self) -> &'static str {
         if self.is_worktree() { "linked worktree" } else { "submodule" }
     }
 
     /// The main worktree or the superproject. For a bare repository, the directory around that.
-    pub fn main(&self) -> Option<&Path> {
+    pub(super) fn main(&self) -> Option<&Path> {
         self.common.ancestors().find(|dir| dir.ends_with(".git")).unwrap_or(&self.common).parent()
     }
 
     /// The canonical paths of the hooks that git runs in the working tree `dir`.
-    pub fn hooks(&self, dir: &Path, machine: &Machine) -> Vec<PathBuf> {
+    pub(super) fn hooks(&self, dir: &Path, machine: &Machine) -> Vec<PathBuf> {
         let configured = self.core_setting("hooksPath", machine).map(|path| dir.join(path));
         let entries = machine.host.list(&configured.unwrap_or_else(|| self.common.join("hooks")), MAX_ENTRIES);
         machine.all_canonical(entries.iter().map(|entry| &entry.path))
     }
 
     /// The configuration files, in ascending precedence.
-    pub fn settings(&self) -> [PathBuf; 2] {
+    pub(super) fn settings(&self) -> [PathBuf; 2] {
         [self.common.join("config"), self.own.join("config.worktree")]
     }
 
@@ -72,7 +72,7 @@ impl GitLink {
 }
 
 /// Returns the `.git` files of a repository's linked worktrees.
-pub fn worktree_files(common: &Path, machine: &Machine) -> Vec<PathBuf> {
+pub(super) fn worktree_files(common: &Path, machine: &Machine) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in machine.host.list(&common.join("worktrees"), MAX_ENTRIES) {
         if let Some(file) = follow(&entry.path, "gitdir", machine)
@@ -86,7 +86,7 @@ pub fn worktree_files(common: &Path, machine: &Machine) -> Vec<PathBuf> {
 }
 
 /// Returns the path that one of git's files in `dir` holds.
-pub fn named_path(dir: &Path, name: &str, machine: &Machine) -> Option<PathBuf> {
+pub(super) fn named_path(dir: &Path, name: &str, machine: &Machine) -> Option<PathBuf> {
     let text = read(&dir.join(name), machine)?;
     Some(dir.join(OsStr::from_bytes(Pointer::parse(name.as_bytes(), &text)?.exact()?)))
 }

@@ -118,7 +118,7 @@ impl Inputs {
 }
 
 /// The paths of the host that this run or another may have written.
-pub fn untrusted_paths(sandbox: &Sandbox, inputs: &Inputs) -> Vec<RawPath> {
+pub(super) fn untrusted_paths(sandbox: &Sandbox, inputs: &Inputs) -> Vec<RawPath> {
     let machine = &inputs.machine;
     let mut paths: Vec<_> =
         sandbox.write.iter().chain(sandbox.binds.iter().map(|bind| &bind.source)).cloned().collect();

@@ -22,7 +22,7 @@ use crate::site::Site;
 const MAX_LISTED: usize = 10_000;
 
 #[derive(Default)]
-pub struct Home {
+pub(crate) struct Home {
     pub additions: Additions,
     pub files: AgentFiles,
     /// The parts of `state` that the user has made read-only.
@@ -32,7 +32,7 @@ pub struct Home {
 
 /// The user's files of which the agent gets copies.
 #[derive(Default)]
-pub struct AgentFiles {
+pub(crate) struct AgentFiles {
     /// The path that stands for the project.
     pub project: PathBuf,
     /// Those that may name hooks and other programs.
@@ -42,7 +42,7 @@ pub struct AgentFiles {
 }
 
 /// A file that is written back from the run's home directory to the user's.
-pub struct LoginFile {
+pub(crate) struct LoginFile {
     pub path: PathBuf,
     /// The keys that are written back, unless the whole file is.
     pub keys: Option<Vec<String>>,
@@ -53,7 +53,7 @@ pub struct LoginFile {
 }
 
 /// What a home directory depends on.
-pub struct HomePlanner<'a> {
+pub(crate) struct HomePlanner<'a> {
     pub settings: &'a Settings,
     pub host: &'a HostPaths,
     pub flags: &'a Flags<'a>,
@@ -67,7 +67,7 @@ fn creation(typed: &str, path: PathBuf) -> Creation {
 }
 
 impl HomePlanner<'_> {
-    pub fn plan(&self) -> CodedResult<Home> {
+    pub(super) fn plan(&self) -> CodedResult<Home> {
         let dir = absolute("~".as_ref(), self.machine)?;
         let mut home = Home::default();
         home.additions.read_if_present = self.all_absolute(&self.settings.install)?;

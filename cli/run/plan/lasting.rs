@@ -19,7 +19,7 @@ use crate::rules::limit::SizeLimit;
 /// The folders in the home directory that belong to no one program.
 const SHARED_DIRS: [&str; 5] = [".cache", ".config", ".local", ".local/share", ".local/state"];
 
-pub struct LastingHome {
+pub(crate) struct LastingHome {
     pub stores: Stores,
     pub store: Store,
     /// What this run adds to the store's record.
@@ -31,7 +31,7 @@ pub struct LastingHome {
     pub download_limit_bytes: Option<u64>,
 }
 
-pub struct LastingPlanner<'a> {
+pub(crate) struct LastingPlanner<'a> {
     pub settings: &'a Settings,
     pub branch: Option<&'a String>,
     pub flags: &'a Flags<'a>,
@@ -40,7 +40,7 @@ pub struct LastingPlanner<'a> {
 
 impl LastingPlanner<'_> {
     /// The sandbox must have all its paths by now.
-    pub fn plan(&self, files: AgentFiles, sandbox: &mut Sandbox) -> CodedResult<LastingHome> {
+    pub(super) fn plan(&self, files: AgentFiles, sandbox: &mut Sandbox) -> CodedResult<LastingHome> {
         let machine = self.machine;
         let stores = Stores::of_user(machine)?;
         let store = stores.of_project(&files.project);

@@ -150,7 +150,7 @@ impl Inputs {
         ))
     }
 
-    pub fn plan(mut self, mut baseline: Baseline) -> CodedResult<Plan> {
+    pub(crate) fn plan(mut self, mut baseline: Baseline) -> CodedResult<Plan> {
         let variables = self.variables(baseline.sandbox.env.clone());
         base_urls::allow(&mut self.policy, &variables, self.site.top(), &self.machine)?;
         let Inputs { policy, site, answers, machine } = &self;
@@ -163,7 +163,7 @@ impl Inputs {
         given.write.extend(repository.write);
         let Divided { scope: typed_scope, host } = paths::divide(&given, rules, site, machine)?;
         let mut own_scope = paths::narrow(typed_scope.clone(), site, &policy.preset_patterns);
-        own_scope.holding = self.holding(&given)?;
+        *own_scope.holding = self.holding(&given)?;
         self.add_masks(&mut own_scope.holding)?;
         self.check_spellings(&own_scope)?;
         let plain = self.plain_paths()?;
@@ -290,7 +290,7 @@ impl Inputs {
     }
 
     /// The directory of this machine under which the daemon will list the run.
-    pub fn directory(&self) -> Option<PathBuf> {
+    pub(crate) fn directory(&self) -> Option<PathBuf> {
         match &self.site {
             Site::Tracked { project, .. } => Some(project.path.clone()),
             Site::Volume { mount_point, .. } => {
@@ -307,7 +307,7 @@ impl Inputs {
     }
 
     /// The host for which the preset knows a key to be.
-    pub fn host_of_secret(&self, name: &str) -> CodedResult<Option<String>> {
+    pub(crate) fn host_of_secret(&self, name: &str) -> CodedResult<Option<String>> {
         base_urls::host_of_secret(name, &self.policy, &self.variables(BTreeMap::new()), self.site.top(), &self.machine)
     }
 
@@ -328,7 +328,7 @@ impl Inputs {
     }
 
     /// Adds the variables of `--env` to the default ones.
-    pub fn variables(&self, mut env: BTreeMap<OsString, OsString>) -> BTreeMap<OsString, OsString> {
+    pub(crate) fn variables(&self, mut env: BTreeMap<OsString, OsString>) -> BTreeMap<OsString, OsString> {
         for Variable { name, value } in &self.policy.rules.env {
             if let Some(value) = value {
                 env.insert(name.into(), value.into());

@@ -14,14 +14,14 @@ use crate::site::{Site, remote};
 const PACKAGE_DIRS: [&str; 2] = ["node_modules", "site-packages"];
 
 /// The paths that a command is given, as the user has typed them.
-pub struct Given {
+pub(crate) struct Given {
     pub read: Vec<PathBuf>,
     pub write: Vec<PathBuf>,
 }
 
 impl Given {
     /// The paths of the rules, and the project. That is writable, unless `--read` names it.
-    pub fn new(rules: &Rules, site: &Site, machine: &Machine) -> Given {
+    pub(super) fn new(rules: &Rules, site: &Site, machine: &Machine) -> Given {
         let mut given = Given { read: rules.read.clone(), write: rules.write.clone() };
         let readable = if site.remote().is_some() { rules.read.clone() } else { machine.all_canonical(&rules.read) };
         if let Some(project) = site.project()
@@ -35,14 +35,14 @@ impl Given {
 }
 
 /// The rules that the daemon applies, and those that the sandbox does.
-pub struct Divided {
+pub(crate) struct Divided {
     pub scope: Scope,
     pub host: HostPaths,
 }
 
 /// Absolute paths that keep their links, so that the sandbox has those too.
 #[derive(Default)]
-pub struct HostPaths {
+pub(crate) struct HostPaths {
     pub read: Vec<PathBuf>,
     pub write: Vec<PathBuf>,
     pub hide: Vec<PathBuf>,
@@ -50,10 +50,9 @@ pub struct HostPaths {
     pub links: Vec<PathBuf>,
 }
 
-pub fn divide(given: &Given, rules: &Rules, site: &Site, machine: &Machine) -> CodedResult<Divided> {
+pub(super) fn divide(given: &Given, rules: &Rules, site: &Site, machine: &Machine) -> CodedResult<Divided> {
     let top = site.top();
-    let mut scope = Scope::default();
-    scope.protects_git = rules.protect_git;
+    let mut scope = Scope { protects_git: rules.protect_git, ..Scope::default() };
     let mut host = HostPaths::default();
     for (paths, in_view, on_host) in
         [(&given.read, &mut scope.read, &mut host.read), (&given.write, &mut scope.write, &mut host.write)]
@@ -119,13 +118,13 @@ fn resolve(typed: &Path, top: &Path, machine: &Machine) -> CodedResult<PathBuf> 
 }
 
 /// An argument of `--hide` or `--read-only`.
-pub enum Pattern {
+pub(crate) enum Pattern {
     View(String),
     Host(PathBuf),
 }
 
 /// Tells whether a pattern is for the view at `top`, or is a path of the host.
-pub fn classify(pattern: &str, top: &Path, machine: &Machine) -> CodedResult<Pattern> {
+pub(super) fn classify(pattern: &str, top: &Path, machine: &Machine) -> CodedResult<Pattern> {
     let expanded = machine.expand_pattern(pattern);
     if !pattern.starts_with('/') && !pattern.starts_with("~/") && expanded.is_none() {
         return Ok(Pattern::View(pattern.to_owned()));
@@ -147,7 +146,7 @@ pub fn classify(pattern: &str, top: &Path, machine: &Machine) -> CodedResult<Pat
 }
 
 /// Rewrites the patterns that would match more than is meant. `of_preset` are those that the user has not asked for.
-pub fn narrow(mut scope: Scope, site: &Site, of_preset: &[String]) -> Scope {
+pub(super) fn narrow(mut scope: Scope, site: &Site, of_preset: &[String]) -> Scope {
     let is_in_package = site.project_or_top().iter().any(|name| PACKAGE_DIRS.iter().any(|dir| name == *dir));
     for pattern in scope.hide.iter_mut().chain(&mut scope.read_only) {
         if let Some(project) = site.project()

@@ -13,7 +13,7 @@ use super::paths::{Pattern, classify};
 
 /// Why no directory of a run is plain.
 #[derive(Debug, thiserror::Error)]
-pub enum Obstacle {
+pub(crate) enum Obstacle {
     #[error("it applies only to tracked directories")]
     NotTracked,
     #[error("it would bypass {0}")]

@@ -10,7 +10,7 @@ use crate::site::Site;
 const MAX_SLUG_CHARS: usize = 200;
 
 /// The project, the directory in it where the command starts, and the main worktree if it is a linked one.
-pub fn dirs(site: &Site, machine: &Machine) -> Vec<PathBuf> {
+pub(super) fn dirs(site: &Site, machine: &Machine) -> Vec<PathBuf> {
     let project = site.project_or_top();
     let mut dirs = vec![project.to_owned()];
     if site.remote().is_some() {
@@ -30,7 +30,7 @@ pub fn dirs(site: &Site, machine: &Machine) -> Vec<PathBuf> {
 }
 
 /// A directory as one file name, in the way of Claude Code.
-pub fn slug(dir: &Path) -> String {
+pub(super) fn slug(dir: &Path) -> String {
     let mut slug = String::new();
     let mut hash = 0i32;
     for unit in dir.to_string_lossy().encode_utf16() {

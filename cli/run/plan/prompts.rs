@@ -22,7 +22,7 @@ pub enum PromptSource {
 }
 
 /// The plan must have all its paths by now.
-pub fn add_to(plan: &mut Plan, policy: &Policy, machine: &Machine) {
+pub(super) fn add_to(plan: &mut Plan, policy: &Policy, machine: &Machine) {
     plan.acp_words = policy.preset.as_ref().map(Settings::acp_words).unwrap_or_default();
     // A hook as well would begin two steps at each prompt.
     if policy.detach.is_none() && plan.acp_words.needs_filter(&policy.command, policy.acp, &mut plan.warnings.0) {

@@ -23,7 +23,7 @@ use crate::rules::covers;
 use crate::saved::how_to_save;
 
 #[derive(Default)]
-pub struct Repository {
+pub(crate) struct Repository {
     /// Counts as given with `--read`.
     pub read: Option<PathBuf>,
     /// Counts as given with `--write`.
@@ -34,7 +34,7 @@ pub struct Repository {
 }
 
 /// A git directory that the daemon serves as a part of the tracked directory.
-pub struct LinkedRepository {
+pub(crate) struct LinkedRepository {
     /// Its canonical path on the host.
     path: PathBuf,
     in_view: PathBuf,
@@ -44,7 +44,7 @@ pub struct LinkedRepository {
 }
 
 impl LinkedRepository {
-    pub fn add_to(&self, scope: &mut Scope, sandbox: &mut Sandbox) {
+    pub(super) fn add_to(&self, scope: &mut Scope, sandbox: &mut Sandbox) {
         scope.hide.extend(self.hide.iter().cloned());
         scope.read_only.extend(self.read_only.iter().cloned());
         sandbox.part_of_fuse = Some(Bind { source: self.in_view.clone(), target: self.path.clone() });
@@ -64,7 +64,7 @@ fn warning(text: String) -> Repository {
 }
 
 /// Looks at the run's first directory. Under a preset, a linked worktree or a submodule gets its repository.
-pub fn plan(given: &Given, inputs: &Inputs) -> CodedResult<Repository> {
+pub(super) fn plan(given: &Given, inputs: &Inputs) -> CodedResult<Repository> {
     let Inputs { policy, site, machine, .. } = inputs;
     let all = machine.all_canonical(given.write.iter().chain(&given.read));
     let is_given = |path: &Path| all.iter().any(|dir| path.starts_with(dir));
@@ -189,7 +189,7 @@ fn missing_hooks(link: &GitLink, dir: &Path, is_given: impl Fn(&Path) -> bool, m
 
 /// Returns what `patterns` match among the dotfiles of the repository around a project: in the directories from its top
 /// down to the project, and at the top of its main worktree or superproject. The command could read those.
-pub fn secrets_around(project: &Path, patterns: &[String], machine: &Machine) -> Vec<PathBuf> {
+pub(super) fn secrets_around(project: &Path, patterns: &[String], machine: &Machine) -> Vec<PathBuf> {
     let depth = project.ancestors().position(|dir| machine.exists(&dir.join(".git"))).unwrap_or(0);
     let link = GitLink::at(project, machine);
     let main = link.as_ref().and_then(GitLink::main);

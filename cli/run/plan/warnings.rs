@@ -29,7 +29,7 @@ const NOT_EXAMINED: [&str; 5] = [".git", "node_modules", "target", ".venv", "__p
 const MAX_NAMED: usize = 5;
 
 /// A planned run.
-pub struct Review<'a> {
+pub(crate) struct Review<'a> {
     pub rules: &'a Rules,
     /// The patterns that the user has not typed.
     pub preset_patterns: &'a [String],
@@ -45,7 +45,7 @@ pub struct Review<'a> {
 }
 
 impl Review<'_> {
-    pub fn warnings(&self) -> Vec<String> {
+    pub(super) fn warnings(&self) -> Vec<String> {
         let mut lines = Vec::new();
         self.of_writable_outside(&mut lines);
         self.of_readable_outside(&mut lines);

@@ -4,13 +4,13 @@ use std::ffi::OsString;
 
 use serde::{Deserialize, Serialize};
 
-pub const ACP_IS_ON: &str = "the agent speaks the Agent Client Protocol, so --acp is on: it cannot have the editor change \
+pub(crate) const ACP_IS_ON: &str = "the agent speaks the Agent Client Protocol, so --acp is on: it cannot have the editor change \
     files or run commands outside the sandbox. --no-acp turns that off";
 const ACP_IS_OFF: &str = "with --no-acp, the agent can have the editor change files and run commands outside the \
     sandbox, and `undo` misses those";
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct AcpWords {
+pub(crate) struct AcpWords {
     pub(super) program: String,
     pub(super) words: Vec<String>,
     pub(super) prompt_arguments: Vec<String>,
@@ -18,7 +18,7 @@ pub struct AcpWords {
 
 impl AcpWords {
     /// `flag` is the choice of `--acp` or `--no-acp`.
-    pub fn needs_filter(&self, command: &[OsString], flag: Option<bool>, warnings: &mut Vec<String>) -> bool {
+    pub(crate) fn needs_filter(&self, command: &[OsString], flag: Option<bool>, warnings: &mut Vec<String>) -> bool {
         let speaks_acp = self.speaks_acp(command);
         match flag {
             None if speaks_acp => warnings.push(ACP_IS_ON.to_owned()),

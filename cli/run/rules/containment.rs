@@ -44,7 +44,7 @@ pub struct ContainmentArgs {
 
 impl ContainmentArgs {
     /// These flags on top of a file's: lists are joined, and single values replace the file's.
-    pub fn over(self, mut file: ContainmentArgs) -> ContainmentArgs {
+    pub(super) fn over(self, mut file: ContainmentArgs) -> ContainmentArgs {
         if self.no_network {
             file = ContainmentArgs { allow_host: Vec::new(), allow_local: Vec::new(), publish: Vec::new(), ..file };
         }
@@ -66,16 +66,18 @@ impl ContainmentArgs {
 
     /// The same rules in the form of the services.
     pub fn get(&self) -> Containment {
-        let mut network = NetworkRules::default();
-        network.allow_host = self.allow_host.iter().map(|host| host.0.clone()).collect();
-        network.allow_local = self.allow_local.iter().map(|port| port.get()).collect();
-        network.publish = self.publish.iter().map(|port| port.get()).collect();
-        let mut containment = Containment::default();
-        containment.network = (self.no_network || network != NetworkRules::default()).then_some(network);
-        containment.memory_bytes = self.memory.and_then(SizeLimit::finite);
-        containment.cpu_thousandths = self.cpus.map(|cpus| cpus.thousandths);
-        containment.pids = self.pids.map(NonZeroU64::get);
-        containment
+        let network = NetworkRules {
+            allow_host: self.allow_host.iter().map(|host| host.0.clone()).collect(),
+            allow_local: self.allow_local.iter().map(|port| port.get()).collect(),
+            publish: self.publish.iter().map(|port| port.get()).collect(),
+        };
+        Containment {
+            network: (self.no_network || network != NetworkRules::default()).then_some(network),
+            memory_bytes: self.memory.and_then(SizeLimit::finite),
+            cpu_thousandths: self.cpus.map(|cpus| cpus.thousandths),
+            pids: self.pids.map(NonZeroU64::get),
+            ..Containment::default()
+        }
     }
 }
 

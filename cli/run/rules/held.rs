@@ -27,9 +27,9 @@ pub struct HeldRules {
 }
 
 impl HoldKeys {
-    pub const NAMES: [&str; 5] = ["hold", "hold_git", "agent_settings", "secrets", "inspect"];
+    pub(crate) const NAMES: [&str; 5] = ["hold", "hold_git", "agent_settings", "secrets", "inspect"];
 
-    pub fn add_to(self, rules: &mut Rules) {
+    pub(crate) fn add_to(self, rules: &mut Rules) {
         let lists = [
             (&self.inspect, RuleRole::Inspected),
             (&self.hold, RuleRole::Held),

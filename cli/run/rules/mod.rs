@@ -27,7 +27,7 @@ use self::toml_file::TomlFile;
 pub use self::variable::Variable;
 
 /// The value of `--lift` that stands for `--protect-git`.
-pub const GIT_RULE: &str = nexus_services::api::Holding::GIT_RULE;
+pub(crate) const GIT_RULE: &str = nexus_services::api::Holding::GIT_RULE;
 
 /// The flags, which are also the keys of a profile.
 #[derive(Args, Deserialize, Debug, Clone, Default, PartialEq)]
@@ -135,7 +135,7 @@ impl Rules {
     }
 
     /// Parses a file that may have `other_keys` too.
-    pub fn parse(file: &TomlFile, other_keys: &[&str]) -> CodedResult<Rules> {
+    pub(crate) fn parse(file: &TomlFile, other_keys: &[&str]) -> CodedResult<Rules> {
         let flags = Rules::augment_args(clap::Command::new("run"));
         let is_flag = |key: &str| flags.get_arguments().any(|flag| flag.get_long() == Some(&key.replace('_', "-")));
         file.check_keys(|key| is_flag(key) || other_keys.contains(&key))?;
@@ -152,14 +152,14 @@ impl Rules {
     }
 
     /// The network rules and resource limits.
-    pub fn contained(&self) -> Containment {
+    pub(crate) fn contained(&self) -> Containment {
         let mut containment = self.containment.get();
         containment.timeout_sec = self.timeout.map(|timeout| timeout.sec);
         containment
     }
 
     /// These rules on top of a profile's: lists are joined, and single values replace the profile's.
-    pub fn over(self, mut profile: Rules) -> Rules {
+    pub(crate) fn over(self, mut profile: Rules) -> Rules {
         profile.lift_patterns(&self.lift);
         profile.protect_git &= !self.lift.iter().any(|rule| rule == GIT_RULE);
         if self.open_network {

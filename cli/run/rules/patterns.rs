@@ -32,7 +32,7 @@ impl Warnings {
 
 /// Returns the read-only patterns that `--protect-git` adds. The daemon reads the configuration of repositories,
 /// but that of the user is known only here. Of the absolute paths that this names, those beneath `writable` count.
-pub fn git_patterns(writable: &[PathBuf], machine: &Machine) -> CodedResult<Vec<String>> {
+pub(crate) fn git_patterns(writable: &[PathBuf], machine: &Machine) -> CodedResult<Vec<String>> {
     let writable = machine.all_canonical(writable);
     let mut patterns = Vec::new();
     for path in machine.host.git_paths() {
@@ -94,7 +94,7 @@ pub fn check(volume: &Volume, rights: &RightsSpec, on_branch: bool) -> Warnings 
 }
 
 /// Whether a pattern matches an absolute path, or a directory above it. It is for advice: the daemon decides access.
-pub fn covers(pattern: &str, path: &Path) -> bool {
+pub(crate) fn covers(pattern: &str, path: &Path) -> bool {
     let pattern = pattern.trim_end_matches("/**").trim_end_matches('/');
     let pattern = if pattern.starts_with('/') { pattern.to_owned() } else { format!("**/{pattern}") };
     let glob = globset::GlobBuilder::new(&pattern).literal_separator(true).build().map(|glob| glob.compile_matcher());

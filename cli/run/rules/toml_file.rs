@@ -13,11 +13,11 @@ use toml::Spanned;
 const MAX_BYTES: u64 = 1 << 20;
 
 /// The text of a file. Its errors give the line and column.
-pub struct TomlFile(pub String);
+pub(crate) struct TomlFile(pub String);
 
 impl TomlFile {
     /// Reads a file. `kind` names it in errors.
-    pub fn read(path: &Path, kind: &str) -> CodedResult<TomlFile> {
+    pub(crate) fn read(path: &Path, kind: &str) -> CodedResult<TomlFile> {
         let mut bytes = Vec::new();
         File::open(path)
             .and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes))
@@ -28,18 +28,18 @@ impl TomlFile {
         TomlFile::decode(&bytes).map_err(|error| error.reword(|error| format!("{}, {error}", path.display())))
     }
 
-    pub fn decode(bytes: &[u8]) -> CodedResult<TomlFile> {
+    pub(super) fn decode(bytes: &[u8]) -> CodedResult<TomlFile> {
         input::decode(bytes).map(TomlFile).map_err(|line| error!(InvalidInput, "line {line}: this is not UTF-8 text"))
     }
 
     /// Takes the keys that `T` has.
-    pub fn parse<T: DeserializeOwned>(&self) -> CodedResult<T> {
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> CodedResult<T> {
         toml::from_str(&self.0)
             .map_err(|error| self.error_at(error.span().map_or(0, |span| span.start), error.message()))
     }
 
     /// Fails at the first key that is not known.
-    pub fn check_keys(&self, is_known: impl Fn(&str) -> bool) -> CodedResult<()> {
+    pub(super) fn check_keys(&self, is_known: impl Fn(&str) -> bool) -> CodedResult<()> {
         let keys = self.parse::<BTreeMap<Spanned<String>, IgnoredAny>>()?.into_keys();
         match keys.filter(|key| !is_known(key.get_ref())).min_by_key(|key| key.span().start) {
             Some(key) => Err(self

@@ -12,7 +12,7 @@ const FORGES: [&str; 6] = ["github.com", "gitlab.com", "bitbucket.org", "codeber
 const WITH_API_HOST: [&str; 2] = ["github.com", "bitbucket.org"];
 
 /// One URL of a remote of the project.
-pub struct GitRemote {
+pub(crate) struct GitRemote {
     pub name: String,
     pub is_for_push: bool,
     /// `None` unless it is for HTTPS or SSH.
@@ -20,7 +20,7 @@ pub struct GitRemote {
 }
 
 #[derive(Debug, PartialEq)]
-pub struct RemoteUrl {
+pub(crate) struct RemoteUrl {
     /// Without the port of SSH.
     host: String,
     repository: String,
@@ -29,7 +29,7 @@ pub struct RemoteUrl {
 }
 
 impl RemoteUrl {
-    pub fn parse(url: &str) -> Option<RemoteUrl> {
+    pub(super) fn parse(url: &str) -> Option<RemoteUrl> {
         let (authority, path) = match url.split_once("://") {
             Some(("https" | "ssh" | "git+ssh", rest)) => rest.split_once('/')?,
             Some(_) => return None,
@@ -57,7 +57,11 @@ fn name_of(host: &str) -> &str {
     host.split(':').next().unwrap_or(host)
 }
 
-pub fn rules(flags: &[SecretFlag], branches: &[BranchPattern], remotes: &[GitRemote]) -> CodedResult<SecretRules> {
+pub(super) fn rules(
+    flags: &[SecretFlag],
+    branches: &[BranchPattern],
+    remotes: &[GitRemote],
+) -> CodedResult<SecretRules> {
     let urls = || remotes.iter().filter_map(|remote| remote.url.as_ref());
     let mut rules = SecretRules::default();
     for SecretFlag { name, hosts, .. } in flags {
@@ -104,7 +108,7 @@ pub fn rules(flags: &[SecretFlag], branches: &[BranchPattern], remotes: &[GitRem
 }
 
 /// Whether a command that changes the remotes would change what the same flags allow the next one.
-pub fn depend_on_remotes(found: &SecretRules, flags: &[SecretFlag]) -> CodedResult<bool> {
+pub(super) fn depend_on_remotes(found: &SecretRules, flags: &[SecretFlag]) -> CodedResult<bool> {
     Ok(found.push.is_some() || found.forges != rules(flags, &[], &[])?.forges)
 }
 
@@ -126,7 +130,7 @@ fn push_url(remotes: &[GitRemote]) -> CodedResult<&RemoteUrl> {
 }
 
 /// The values of `--allow-host` that the secrets need.
-pub fn host_rules(rules: &SecretRules) -> impl Iterator<Item = String> {
+pub(super) fn host_rules(rules: &SecretRules) -> impl Iterator<Item = String> {
     rules.hosts.values().flatten().map(|host| if host.contains(':') { host.clone() } else { format!("{host}:443") })
 }
 

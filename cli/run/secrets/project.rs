@@ -18,14 +18,14 @@ use rustix::fs::MemfdFlags;
 use super::forges::{GitRemote, RemoteUrl};
 use crate::rules::secrets::{SecretArgs, SecretFlag};
 
-pub struct ProjectFiles {
+pub(crate) struct ProjectFiles {
     pub dir: PathBuf,
     /// `None` for the files of this machine.
     pub server: Option<ServerFiles>,
     pub environment: HostEnvironment,
 }
 
-pub struct ServerFiles {
+pub(crate) struct ServerFiles {
     pub fs: Fs,
     /// The path that stands for their root.
     pub top: PathBuf,
@@ -38,7 +38,7 @@ impl ServerFiles {
     }
 }
 
-pub struct DotenvFile {
+pub(crate) struct DotenvFile {
     /// Canonical.
     pub path: PathBuf,
     /// With their real values.
@@ -47,7 +47,7 @@ pub struct DotenvFile {
 }
 
 impl ProjectFiles {
-    pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+    pub(crate) fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file: Box<dyn Read> = match &self.server {
             Some(server) => Box::new(nexus::File::open(&server.fs, server.inner(path)?)?),
             None if path.metadata()?.is_file() => Box::new(File::open(path)?),
@@ -67,7 +67,7 @@ impl ProjectFiles {
     }
 
     /// Runs git in the repository around a path of this machine. The output is empty without one, or without git.
-    pub fn read_repository(&self, path: &Path, arguments: &[&OsStr]) -> CodedResult<Vec<u8>> {
+    pub(crate) fn read_repository(&self, path: &Path, arguments: &[&OsStr]) -> CodedResult<Vec<u8>> {
         // Git's own search skips a damaged repository, so an earlier command could make its remotes and index disappear.
         let has_repository = |dir: &&Path| dir.join(".git/config").exists() || dir.join(".git").is_file();
         let Some(top) = path.ancestors().find(has_repository) else { return Ok(Vec::new()) };
@@ -79,7 +79,7 @@ impl ProjectFiles {
         }
     }
 
-    pub fn remotes(&self) -> CodedResult<Vec<GitRemote>> {
+    pub(super) fn remotes(&self) -> CodedResult<Vec<GitRemote>> {
         if self.server.is_none() {
             self.read_repository(&self.dir, &["config", "--local", "--list"].map(OsStr::new))?;
         }
@@ -120,7 +120,7 @@ impl ProjectFiles {
     }
 
     /// Fails if hiding a file of this machine by its canonical path would leave its content readable.
-    pub fn check_can_hide(&self, path: &Path) -> CodedResult<()> {
+    pub(crate) fn check_can_hide(&self, path: &Path) -> CodedResult<()> {
         if path.metadata()?.nlink() > 1 {
             return Err(error!(InvalidInput, "it has another hard link").hint("replace it with a copy"));
         }
@@ -135,7 +135,7 @@ impl ProjectFiles {
     }
 
     /// Reads the files of `--mask`.
-    pub fn dotenv_files(&self, args: &SecretArgs, flags: &[SecretFlag]) -> CodedResult<Vec<DotenvFile>> {
+    pub(super) fn dotenv_files(&self, args: &SecretArgs, flags: &[SecretFlag]) -> CodedResult<Vec<DotenvFile>> {
         let secrets: Vec<_> = flags.iter().map(|flag| flag.name.clone()).collect();
         let mut files = Vec::new();
         for typed in &args.mask {

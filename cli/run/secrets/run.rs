@@ -19,7 +19,7 @@ use crate::rules::secrets::{NamedSource, SecretArgs, SecretFlag};
 use crate::rules::{GIT_RULE, HostRule, Variable};
 
 /// Returns warnings. It runs no source's command.
-pub fn add_to_policy(inputs: &mut Inputs) -> CodedResult<Vec<String>> {
+pub(crate) fn add_to_policy(inputs: &mut Inputs) -> CodedResult<Vec<String>> {
     let args = inputs.policy.rules.secrets.clone();
     let mut warnings = Vec::new();
     if args == SecretArgs::default() {
@@ -104,7 +104,7 @@ fn open_project(inputs: &Inputs) -> CodedResult<ProjectFiles> {
 }
 
 /// Whether the command can change a path of this machine, which need not exist, or where it leads.
-pub fn is_writable(inputs: &Inputs, path: &Path) -> bool {
+pub(crate) fn is_writable(inputs: &Inputs, path: &Path) -> bool {
     let Inputs { policy, site, machine, .. } = inputs;
     let Some(found) = machine.resolve(path).ok().or_else(|| machine.resolve_parents(path)) else { return false };
     let mut dirs = machine.all_canonical(&policy.rules.write);

@@ -11,7 +11,7 @@ use super::Site;
 use crate::policy::Policy;
 
 #[derive(Default)]
-pub struct Answers {
+pub(crate) struct Answers {
     /// The agent's name there.
     pub agent: String,
     /// The daemon's files with data or secrets.
@@ -24,7 +24,7 @@ pub struct Answers {
 
 impl Answers {
     /// Asks. For a tracked directory, that creates the private volume and starts its daemon if need be.
-    pub fn ask(site: &Site, policy: &Policy) -> CodedResult<Answers> {
+    pub(crate) fn ask(site: &Site, policy: &Policy) -> CodedResult<Answers> {
         let volume = site.volume();
         let mut answers = Answers { agent: policy.agent.clone(), ..Answers::default() };
         match site {
@@ -46,7 +46,7 @@ impl Answers {
     }
 
     /// Asks, unless that would create the private volume. A new one knows no agent.
-    pub fn ask_if_exists(site: &Site, policy: &Policy) -> CodedResult<Answers> {
+    pub(crate) fn ask_if_exists(site: &Site, policy: &Policy) -> CodedResult<Answers> {
         if site.is_tracked() && !site.volume().data.as_ref().is_some_and(|data| data.exists()) {
             return Ok(Answers {
                 agent: policy.agent.clone(),

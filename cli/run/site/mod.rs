@@ -84,7 +84,7 @@ impl Site {
     }
 
     /// The view's source in the sandbox's mount table.
-    pub fn source(&self) -> &str {
+    pub(crate) fn source(&self) -> &str {
         match self {
             Site::Volume { source, .. } => source,
             Site::Tracked { .. } => "nexus",
@@ -92,7 +92,7 @@ impl Site {
         }
     }
 
-    pub fn project(&self) -> Option<&Project> {
+    pub(crate) fn project(&self) -> Option<&Project> {
         match self {
             Site::Volume { project, .. } => project.as_ref(),
             Site::Tracked { project, .. } => Some(project),
@@ -101,7 +101,7 @@ impl Site {
     }
 
     /// The project, or without one the top.
-    pub fn project_or_top(&self) -> &Path {
+    pub(crate) fn project_or_top(&self) -> &Path {
         self.project().map_or(self.top(), |project| &project.path)
     }
 

@@ -144,7 +144,7 @@ fn project(rules: &Rules, top: &Path, is_workspace: bool) -> CodedResult<Option<
 }
 
 /// Checks the value of `--at`, or a path below it, which does not exist on this machine.
-pub fn inner_path(typed: &Path) -> CodedResult<PathBuf> {
+pub(crate) fn inner_path(typed: &Path) -> CodedResult<PathBuf> {
     if !typed.is_absolute() || typed.components().any(|part| part == Component::ParentDir) {
         return Err(error!(InvalidInput, "{} must be an absolute path without \"..\"", printable(typed)));
     }
@@ -152,7 +152,7 @@ pub fn inner_path(typed: &Path) -> CodedResult<PathBuf> {
 }
 
 /// Turns the paths that the command sees below `top` into those of the server.
-pub fn for_server(mut scope: Scope, top: &Path) -> Scope {
+pub(crate) fn for_server(mut scope: Scope, top: &Path) -> Scope {
     let of_secrets = scope.holding.masked.iter_mut().chain(&mut scope.holding.unliftable);
     for RawPath(path) in scope.read.iter_mut().chain(&mut scope.write).chain(of_secrets) {
         *path = Path::new("/").iter().chain(path.strip_prefix(top).unwrap_or(path)).collect();

@@ -31,7 +31,7 @@ const MAX_AT_PROMPT: usize = 12;
 const MAX_TOLD: usize = 200;
 
 #[derive(Default)]
-pub struct Advisor {
+pub(crate) struct Advisor {
     status: Status,
     /// What the file has.
     written: Status,
@@ -59,12 +59,12 @@ struct Followed {
 }
 
 impl Advisor {
-    pub fn new(status: Status, liftable: Liftable, is_watched: bool) -> Advisor {
+    pub(super) fn new(status: Status, liftable: Liftable, is_watched: bool) -> Advisor {
         Advisor { written: status.clone(), status, liftable, is_watched, ..Advisor::default() }
     }
 
     /// Nothing can be granted to a run without a number, for which this is not called.
-    pub fn start(&mut self, run: &RunStatus, site: &Site) {
+    pub(super) fn start(&mut self, run: &RunStatus, site: &Site) {
         let mut allow = format!("nexus-fuse allow {}", run.name.clone().unwrap_or_else(|| run.number.to_string()));
         if let Some(remote) = site.remote() {
             allow += &format!(" --server {}", shell_word(&remote.servers));
@@ -74,14 +74,14 @@ impl Advisor {
     }
 
     /// Keeps printed warnings for the next prompt, and for the exit.
-    pub fn remember(&mut self, warnings: impl IntoIterator<Item = String>) {
+    pub(super) fn remember(&mut self, warnings: impl IntoIterator<Item = String>) {
         // That one asks nothing of the user, and would open every conversation in an editor.
         self.warnings.extend(warnings.into_iter().filter(|line| line != ACP_IS_ON));
         self.warnings.truncate(MAX_TOLD);
     }
 
     /// What the user has not been told at an earlier prompt.
-    pub fn take_advice(&mut self, hints: Vec<String>) -> Vec<String> {
+    pub(super) fn take_advice(&mut self, hints: Vec<String>) -> Vec<String> {
         let mut lines = [self.warnings.clone(), hints].concat();
         for Denial { target, reason, grant } in self.status.paths.iter().chain(self.status.connections.iter()) {
             lines.extend(
@@ -107,7 +107,7 @@ impl Advisor {
         Some(format!("{} {arguments}", self.run.as_ref()?.allow))
     }
 
-    pub fn add_connection(&mut self, connection: &Connection) {
+    pub(super) fn add_connection(&mut self, connection: &Connection) {
         if connection.is_request() {
             return;
         }
@@ -125,12 +125,12 @@ impl Advisor {
         self.status.connections.add(denial);
     }
 
-    pub fn add_granted_host(&mut self, host: &str) {
+    pub(super) fn add_granted_host(&mut self, host: &str) {
         self.status.connections.remove(host);
         self.status.granted.allow_host.push(host.to_owned());
     }
 
-    pub fn add_granted_port(&mut self, grant: PortGrant) {
+    pub(super) fn add_granted_port(&mut self, grant: PortGrant) {
         match grant {
             PortGrant::Local(port) => {
                 self.status.connections.remove(&format!("localhost:{port}"));
@@ -144,7 +144,7 @@ impl Advisor {
     }
 
     /// Brings the status file up to date, and names new servers.
-    pub fn follow(&mut self, monitor: &Monitor, site: &Site) {
+    pub(super) fn follow(&mut self, monitor: &Monitor, site: &Site) {
         let interval = if site.remote().is_some() { SERVER_LOG_INTERVAL } else { LOG_INTERVAL };
         // The cursor stays after a failure, so the next call catches up.
         let _ = self.read_denied_paths(site, interval);
@@ -163,12 +163,12 @@ impl Advisor {
         }
     }
 
-    pub fn run(&self) -> Option<&RunStatus> {
+    pub(super) fn run(&self) -> Option<&RunStatus> {
         Some(&self.run.as_ref()?.run)
     }
 
     /// What has been denied since the last call.
-    pub fn take_denials(&mut self, site: &Site) -> Vec<Denial> {
+    pub(super) fn take_denials(&mut self, site: &Site) -> Vec<Denial> {
         // The cursor stays after a failure, so the next call catches up.
         let _ = self.read_denied_paths(site, Duration::ZERO);
         [self.status.paths.take_new(), self.status.connections.take_new()].concat()
@@ -230,7 +230,7 @@ impl Advisor {
     }
 
     /// Says what the command's screen has kept the user from reading.
-    pub fn finish(&self) {
+    pub(super) fn finish(&self) {
         if self.was_screen_taken {
             for line in &self.warnings {
                 warn(&format!("warning: {line}"));

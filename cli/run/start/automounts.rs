@@ -21,7 +21,7 @@ const MAX_NAMED: usize = 5;
 const UNUSED_DIRS: [&str; 7] = ["/boot", "/efi", "/dev", "/proc", "/run", "/sys", "/tmp"];
 
 /// Asks for the mounts. Returns whether any has appeared, which outdates the plan.
-pub fn mount_for(sandbox: &Sandbox) -> bool {
+pub(super) fn mount_for(sandbox: &Sandbox) -> bool {
     let wanted = Automounts::read().wanted(sandbox);
     if wanted.is_empty() {
         return false;
@@ -46,7 +46,7 @@ pub fn mount_for(sandbox: &Sandbox) -> bool {
 }
 
 /// Names the automounts that the command may miss.
-pub fn warning(sandbox: &Sandbox) -> Option<String> {
+pub(super) fn warning(sandbox: &Sandbox) -> Option<String> {
     let missing = Automounts::read().missing(sandbox);
     if missing.is_empty() {
         return None;

@@ -20,7 +20,7 @@ const MAX_NAMED: usize = 5;
 /// So many kept files delay a run by a second or more.
 const MANY_ENTRIES: usize = 20_000;
 
-pub struct OpenHome {
+pub(crate) struct OpenHome {
     plan: LastingHome,
     dir: RunDir,
     logins: Logins,
@@ -29,7 +29,7 @@ pub struct OpenHome {
 
 impl OpenHome {
     /// Gives the sandbox its folder. From here on, nothing is removed from the project's caches.
-    pub fn open(mut plan: LastingHome, sandbox: &mut Sandbox) -> CodedResult<OpenHome> {
+    pub(super) fn open(mut plan: LastingHome, sandbox: &mut Sandbox) -> CodedResult<OpenHome> {
         let dir = new_dir(&plan).with_context(|| format!("cannot create a folder in {}", plan.store.dir.display()))?;
         if plan.layout.is_some() {
             sandbox.home_source = Some(dir.home());
@@ -39,7 +39,7 @@ impl OpenHome {
     }
 
     /// Adds the files of earlier runs. The sandbox must be built, and its command not yet started.
-    pub fn restore(&self) -> CodedResult<()> {
+    pub(super) fn restore(&self) -> CodedResult<()> {
         let Some(layout) = &self.plan.layout else { return Ok(()) };
         let folder = self.plan.store.dir.display();
         let restored = self.plan.store.lock().and_then(|_lock| self.dir.restore(layout.clone()));
@@ -50,7 +50,7 @@ impl OpenHome {
         Ok(())
     }
 
-    pub fn follow(&mut self, monitor: &Monitor, interceptor: Option<&Interceptor>) {
+    pub(super) fn follow(&mut self, monitor: &Monitor, interceptor: Option<&Interceptor>) {
         self.logins.follow(monitor, interceptor);
         for file in &mut self.plan.answers {
             if let Some(content) = monitor.home_file(&file.path)
@@ -62,7 +62,7 @@ impl OpenHome {
     }
 
     /// Keeps what the command has written. Returns the lines for the summary.
-    pub fn close(self) -> Vec<String> {
+    pub(super) fn close(self) -> Vec<String> {
         let OpenHome { plan, dir, logins, answer_error } = self;
         let mut lines = logins.finish();
         lines.extend(answer_error.map(|error| format!("cannot save your answers to the agent's questions: {error}")));

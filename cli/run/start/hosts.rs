@@ -14,13 +14,13 @@ const MAX_NAMED: usize = 10;
 const MAX_KEPT: usize = 100_000;
 
 /// The rule that a denied connection lacks.
-pub enum MissingRule {
+pub(crate) enum MissingRule {
     Host(String),
     Local(u16),
 }
 
 impl MissingRule {
-    pub fn of(connection: &Connection) -> Option<MissingRule> {
+    pub(super) fn of(connection: &Connection) -> Option<MissingRule> {
         let target = connection.target();
         match connection.port {
             _ if !connection.lacks_rule() => None,
@@ -32,7 +32,7 @@ impl MissingRule {
     }
 
     /// As the arguments of `allow`.
-    pub fn for_allow(&self) -> String {
+    pub(super) fn for_allow(&self) -> String {
         match self {
             MissingRule::Host(host) => shell_word(host),
             MissingRule::Local(port) => format!("--allow-local {port}"),
@@ -48,13 +48,13 @@ impl MissingRule {
 }
 
 /// What to add to the advice for a service that the relay cannot recognise.
-pub fn caution(connection: &Connection) -> &'static str {
+pub(super) fn caution(connection: &Connection) -> &'static str {
     let is_web_site = connection.host != "localhost" && matches!(connection.port, None | Some(80 | 443));
     if is_web_site { "" } else { ". Do not allow a service that connects to other hosts or runs commands" }
 }
 
 /// Why an allowed connection did not come about. Programs retry one that breaks later, and the log has it.
-pub fn failure(connection: &Connection) -> Option<&str> {
+pub(super) fn failure(connection: &Connection) -> Option<&str> {
     let reason = connection.failed.as_deref()?;
     // A browser keeps trying a published port while its server restarts.
     let is_outbound = ![relay::PUBLISHED_HOST, relay::OVERFLOW_HOST].contains(&connection.host.as_str());
@@ -62,7 +62,7 @@ pub fn failure(connection: &Connection) -> Option<&str> {
 }
 
 #[derive(Default)]
-pub struct UnreachedHosts {
+pub(crate) struct UnreachedHosts {
     /// One connection for each host, port and reason.
     denied: BTreeMap<String, Connection>,
     /// The last reason for each host and port.
@@ -71,7 +71,7 @@ pub struct UnreachedHosts {
 
 impl UnreachedHosts {
     /// Remembers a connection if it was denied or has failed.
-    pub fn add(&mut self, connection: &Connection) {
+    pub(super) fn add(&mut self, connection: &Connection) {
         if connection.denied.is_some() && self.denied.len() < MAX_KEPT {
             self.denied.insert(connection.to_string(), connection.clone());
         } else if let Some(reason) = failure(connection)
@@ -82,7 +82,7 @@ impl UnreachedHosts {
     }
 
     /// Prints a line for each.
-    pub fn print(&self, volume: &Volume, agent: &str) {
+    pub(super) fn print(&self, volume: &Volume, agent: &str) {
         for (target, reason) in self.failed.iter().take(MAX_NAMED) {
             warn(&format!("could not reach {target}: {reason}"));
         }

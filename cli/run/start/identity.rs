@@ -12,7 +12,7 @@ use crate::home::store::{Record, Store};
 use crate::secrets::ProjectFiles;
 
 /// Returns a warning if the repository is, or may be, another one.
-pub fn check(store: &Store, project: &ProjectFiles) -> CodedResult<Option<String>> {
+pub(super) fn check(store: &Store, project: &ProjectFiles) -> CodedResult<Option<String>> {
     let _lock = store.lock()?;
     let old = store.record()?;
     let mut record = old.clone();

@@ -23,7 +23,7 @@ const MAX_COMPARED_BYTES: u64 = 1 << 20;
 const MAX_EXAMINED: usize = 5000;
 
 /// Points the overlays at a set in `folder`, which belongs to this run until the result is dropped.
-pub fn claim(folder: &Path, overlays: &mut [Overlay], warnings: &mut Vec<String>) -> CodedResult<Option<File>> {
+pub(super) fn claim(folder: &Path, overlays: &mut [Overlay], warnings: &mut Vec<String>) -> CodedResult<Option<File>> {
     if overlays.is_empty() {
         return Ok(None);
     }
@@ -44,7 +44,7 @@ pub fn claim(folder: &Path, overlays: &mut [Overlay], warnings: &mut Vec<String>
 }
 
 /// Says that the owner's copy lacks what a run has installed.
-pub fn summary(overlays: &[Overlay]) -> Option<String> {
+pub(super) fn summary(overlays: &[Overlay]) -> Option<String> {
     let changed: Vec<_> = overlays.iter().filter(|it| has_changed(&it.layer)).map(|it| shell_word(&it.dir)).collect();
     if changed.is_empty() {
         return None;

@@ -12,7 +12,7 @@ use super::renewal::{Parts, Refusal, Renewals};
 use crate::home::{document, store};
 use crate::plan::LoginFile;
 
-pub struct Logins {
+pub(crate) struct Logins {
     files: Vec<Login>,
     lock: PathBuf,
 }
@@ -37,7 +37,7 @@ struct Contents {
 
 impl Logins {
     /// All of a user's runs have the same `lock` file.
-    pub fn new(files: Vec<LoginFile>, lock: PathBuf) -> Logins {
+    pub(super) fn new(files: Vec<LoginFile>, lock: PathBuf) -> Logins {
         let login = |file: LoginFile| Login {
             renewals: Renewals::new(parts(&file, &file.content).unwrap_or_default()),
             seen: Contents {
@@ -52,14 +52,14 @@ impl Logins {
         Logins { files: files.into_iter().map(login).collect(), lock }
     }
 
-    pub fn follow(&mut self, monitor: &Monitor, interceptor: Option<&Interceptor>) {
+    pub(super) fn follow(&mut self, monitor: &Monitor, interceptor: Option<&Interceptor>) {
         for login in &mut self.files {
             login.error = login.follow(monitor, interceptor, &self.lock).err();
         }
     }
 
     /// Writes back the rest, once the sandbox has ended. Returns what the user should know.
-    pub fn finish(self) -> Vec<String> {
+    pub(super) fn finish(self) -> Vec<String> {
         let mut notices = Vec::new();
         for mut login in self.files {
             let result = if login.is_settled { Ok(()) } else { login.settle(None, None, &self.lock) };

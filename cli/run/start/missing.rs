@@ -47,7 +47,7 @@ const MANIFESTS: [&str; 11] = [
 type Found = BTreeMap<String, String>;
 
 #[derive(Default)]
-pub struct Hints {
+pub(crate) struct Hints {
     command: Vec<String>,
     env: BTreeMap<OsString, OsString>,
     has_network_rules: bool,
@@ -67,7 +67,7 @@ pub struct Hints {
 }
 
 impl Hints {
-    pub fn new(plan: &mut Plan, machine: &Machine) -> Hints {
+    pub(super) fn new(plan: &mut Plan, machine: &Machine) -> Hints {
         // A private directory is taken for one that hides the user's files.
         let home_source = plan.sandbox.home_source.take();
         let shown = plan.sandbox.explain().unwrap_or_default();
@@ -104,7 +104,7 @@ impl Hints {
     }
 
     /// Warns of a folder that the agent is meant to work in, and cannot change.
-    pub fn about_folder(&self, typed: &Path, machine: &Machine) -> Option<String> {
+    pub(super) fn about_folder(&self, typed: &Path, machine: &Machine) -> Option<String> {
         let dir = machine.canonical(typed)?;
         let consequence = match self.shown_at(&dir)? {
             (top, Shown::Writable(source)) if top == source => return None,
@@ -119,7 +119,7 @@ impl Hints {
     }
 
     /// Any process of the sandbox can send a prompt and read the result, so this does not tell whether a path exists.
-    pub fn at_prompt(&mut self, prompt: &str, contacted: &BTreeSet<String>, machine: &Machine) -> Vec<String> {
+    pub(super) fn at_prompt(&mut self, prompt: &str, contacted: &BTreeSet<String>, machine: &Machine) -> Vec<String> {
         self.of_credentials("", contacted, machine);
         let mut lines = self.lines();
         let Some(home) = &machine.home else { return lines };
@@ -137,7 +137,7 @@ impl Hints {
         lines
     }
 
-    pub fn at_exit(&mut self, contacted: &BTreeSet<String>, machine: &Machine) -> Vec<String> {
+    pub(super) fn at_exit(&mut self, contacted: &BTreeSet<String>, machine: &Machine) -> Vec<String> {
         self.of_project(machine);
         for path in self.prompted.clone() {
             self.of_path(&path.to_string_lossy(), "a prompt", machine);

@@ -17,7 +17,7 @@ const DEFAULT_PAUSE: Duration = Duration::from_secs(10);
 /// A step that takes longer is still completed.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub struct Pauses {
+pub(crate) struct Pauses {
     pause: Option<Duration>,
     checked_at: Instant,
     next: Duration,
@@ -25,7 +25,7 @@ pub struct Pauses {
 
 impl Pauses {
     /// Must come before the command starts, so that its first change has a program.
-    pub fn start(monitor: &Monitor, site: &Site, number: u64) -> Pauses {
+    pub(super) fn start(monitor: &Monitor, site: &Site, number: u64) -> Pauses {
         if let Err(error) = send_processes(monitor, site, number) {
             warn(&format!("the timeline will name no programs: {error}"));
         }
@@ -33,7 +33,7 @@ impl Pauses {
         Pauses { pause, checked_at: Instant::now(), next: pause.unwrap_or(DEFAULT_PAUSE) }
     }
 
-    pub fn follow(&mut self, monitor: &Monitor, site: &Site, number: u64) {
+    pub(super) fn follow(&mut self, monitor: &Monitor, site: &Site, number: u64) {
         if self.checked_at.elapsed() < self.next {
             return;
         }

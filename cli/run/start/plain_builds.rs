@@ -19,7 +19,7 @@ const EXAMINE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The most directories that are named at a time.
 const MAX_NAMED: usize = 3;
 
-pub struct AskDaemon {
+pub(crate) struct AskDaemon {
     volume: Volume,
     excluded: Vec<RawPath>,
     /// Set once the run has started.
@@ -29,13 +29,13 @@ pub struct AskDaemon {
 }
 
 impl AskDaemon {
-    pub fn new(volume: Volume, excluded: Vec<PathBuf>) -> AskDaemon {
+    pub(super) fn new(volume: Volume, excluded: Vec<PathBuf>) -> AskDaemon {
         let excluded = excluded.into_iter().map(RawPath).collect();
         AskDaemon { volume, excluded, number: OnceLock::new(), notices: Mutex::default() }
     }
 
     /// Returns the notices since the last call.
-    pub fn take_notices(&self) -> Vec<String> {
+    pub(super) fn take_notices(&self) -> Vec<String> {
         let mut notices = std::mem::take(&mut *self.notices.lock());
         if notices.len() > MAX_NAMED {
             let more = notices.split_off(MAX_NAMED).len() as u64;
@@ -90,7 +90,7 @@ impl BuildDirectories for AskDaemon {
 }
 
 /// Suggests the flag after a run that has spent a while in build directories, once for each project.
-pub fn suggest(volume: &Volume, run: &RunStatus) {
+pub(super) fn suggest(volume: &Volume, run: &RunStatus) {
     let Some(seconds) = run.build_sec else { return };
     let Some(private) = volume.data.as_deref().and_then(PrivateFolder::around) else { return };
     let marker = private.suggestion_marker(&run.directory.0);

@@ -27,7 +27,7 @@ const NO_HOOK: &str = "the agent has reported no prompt, so the timeline is spli
     Its hooks may be turned off, or it may not trust this folder";
 
 #[derive(Default)]
-pub struct Prompts {
+pub(crate) struct Prompts {
     pub interceptor: Option<Arc<Interceptor>>,
     pub hints: Mutex<Hints>,
     filter: Option<Filter>,
@@ -38,7 +38,7 @@ pub struct Prompts {
 }
 
 impl Prompts {
-    pub fn new(plan: &mut Plan) -> CodedResult<Prompts> {
+    pub(super) fn new(plan: &mut Plan) -> CodedResult<Prompts> {
         if plan.prompts != Some(PromptSource::Acp) {
             return Ok(Prompts { expects_hook: plan.expects_hook, ..Prompts::default() });
         }
@@ -48,7 +48,7 @@ impl Prompts {
     }
 
     /// Returns once `ended` is readable.
-    pub fn serve(&mut self, site: &Site, session: &Session<'_>, monitor: &Monitor, ended: BorrowedFd<'_>) {
+    pub(super) fn serve(&mut self, site: &Site, session: &Session<'_>, monitor: &Monitor, ended: BorrowedFd<'_>) {
         let advice = RunAdvice { session, monitor, hints: &self.hints };
         let mut steps = Steps::new(site.volume(), session.run(), &advice);
         steps.interceptor = self.interceptor.as_deref();
@@ -72,7 +72,7 @@ impl Prompts {
     }
 
     /// Waits until the editor has the last output, and reports what has failed. Returns false if the filter has.
-    pub fn finish(self, run: Option<&Located>, notices: &mut Vec<String>) -> bool {
+    pub(super) fn finish(self, run: Option<&Located>, notices: &mut Vec<String>) -> bool {
         // Without changes, there may have been no prompt.
         if self.expects_hook && !self.missed.has_hook_run && run.is_some_and(has_changed_files) {
             notices.push(NO_HOOK.to_owned());

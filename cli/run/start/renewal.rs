@@ -17,10 +17,10 @@ const MAX_REPLACED: usize = 16;
 
 /// The values of a login's keys. A file that is kept whole has one key, the empty one.
 #[derive(Clone, PartialEq, Default, Debug)]
-pub struct Parts(pub BTreeMap<String, Vec<u8>>);
+pub(crate) struct Parts(pub BTreeMap<String, Vec<u8>>);
 
 #[derive(Clone)]
-pub struct Renewals {
+pub(crate) struct Renewals {
     /// Both sides after the last decision.
     owners: Parts,
     runs: Parts,
@@ -28,7 +28,7 @@ pub struct Renewals {
     replaced: VecDeque<Parts>,
 }
 
-pub struct Decision {
+pub(crate) struct Decision {
     /// What the user's file should have.
     pub login: Parts,
     /// Whether the run's file should get it too.
@@ -38,7 +38,7 @@ pub struct Decision {
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     Blanked,
     Outdated,
     StandIn,
@@ -76,12 +76,12 @@ fn is_credential(text: &Text) -> bool {
 }
 
 impl Renewals {
-    pub fn new(start: Parts) -> Renewals {
+    pub(super) fn new(start: Parts) -> Renewals {
         Renewals { owners: start.clone(), runs: start, replaced: VecDeque::new() }
     }
 
     /// Takes what both files have now, and assumes that the result is carried out.
-    pub fn decide(&mut self, owners: &Parts, runs: &Parts) -> Decision {
+    pub(super) fn decide(&mut self, owners: &Parts, runs: &Parts) -> Decision {
         let mut changes = runs.0.clone();
         changes.retain(|key, value| self.runs.0.get(key) != Some(value) && owners.0.get(key) != Some(value));
         let mut proposed = self.owners.clone();

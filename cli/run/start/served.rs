@@ -19,7 +19,7 @@ use crate::site::remote::Remote;
 /// How long the threads of a finished request may take to exit.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct ServedFiles {
+pub(crate) struct ServedFiles {
     fs: Arc<RemoteFs>,
     /// The last warning of the server that was printed.
     warning: Option<String>,
@@ -29,7 +29,7 @@ pub struct ServedFiles {
 
 impl ServedFiles {
     /// Opens the command's session, and serves it on `device`.
-    pub fn start(
+    pub(super) fn start(
         remote: &Remote,
         confinement: &Confinement,
         device: OwnedFd,
@@ -64,7 +64,7 @@ impl ServedFiles {
     }
 
     /// Lets the session tell which of the sandbox's programs are killed.
-    pub fn watch_processes(&mut self, monitor: &Monitor) {
+    pub(super) fn watch_processes(&mut self, monitor: &Monitor) {
         if !self.knows_processes
             && let Some(Ok(dir)) = monitor.processes().map(OwnedFd::try_clone)
         {
@@ -74,7 +74,7 @@ impl ServedFiles {
     }
 
     /// Prints the server's warning, if it is new.
-    pub fn pass_on_warning(&mut self, keeper: Option<&Keeper>) {
+    pub(super) fn pass_on_warning(&mut self, keeper: Option<&Keeper>) {
         let current = self.fs.warning();
         if current == self.warning {
             return;
@@ -92,7 +92,7 @@ impl ServedFiles {
     }
 
     /// Ends the session. Fails unless the server has all the command's changes.
-    pub fn finish(&self) -> CodedResult<()> {
+    pub(super) fn finish(&self) -> CodedResult<()> {
         // Only a problem from before the end has affected the command.
         let before = self.fs.state();
         let had_timed_out = self.fs.has_timed_out();
@@ -109,13 +109,13 @@ impl ServedFiles {
     }
 
     /// The name of the branch, if the files are those of one. The protocol gives it as `branch NAME`.
-    pub fn branch(&self) -> Option<String> {
+    pub(super) fn branch(&self) -> Option<String> {
         Some(self.fs.workspace()?.strip_prefix("branch ")?.to_owned())
     }
 }
 
 /// Waits for the threads of the requests that were sent, since a sandbox can only be started without any.
-pub fn await_single_thread() -> CodedResult<()> {
+pub(super) fn await_single_thread() -> CodedResult<()> {
     let deadline = Instant::now() + THREAD_TIMEOUT;
     while std::fs::read_dir("/proc/self/task")?.count() > 1 && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(1));

@@ -15,7 +15,7 @@ const EPHEMERAL_PORTS: std::ops::Range<u16> = 32768..61000;
 const MAX_SERVERS: usize = 50;
 
 #[derive(Default)]
-pub struct Servers {
+pub(crate) struct Servers {
     table: String,
     listed_at: Option<Instant>,
     /// The numbers of TCP sockets at that time.
@@ -24,7 +24,7 @@ pub struct Servers {
 }
 
 impl Servers {
-    pub fn ports(&mut self, monitor: &Monitor) -> Vec<u16> {
+    pub(super) fn ports(&mut self, monitor: &Monitor) -> Vec<u16> {
         let Some(relay) = monitor.relay() else { return Vec::new() };
         let read =
             |names: [&str; 2]| -> String { names.iter().filter_map(|name| monitor.network_table(name)).collect() };

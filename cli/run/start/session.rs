@@ -35,7 +35,7 @@ const REPORT_CONNECTIONS: usize = 1000;
 /// The most connections that wait for the daemon.
 const MAX_KEPT: usize = 100_000;
 
-pub struct Session<'a> {
+pub(crate) struct Session<'a> {
     site: &'a Site,
     new: NewRun,
     keeper: Option<&'a Keeper>,
@@ -71,12 +71,12 @@ struct Started {
 }
 
 impl<'a> Session<'a> {
-    pub fn new(site: &'a Site, new: NewRun, advisor: Advisor, keeper: Option<&'a Keeper>) -> Session<'a> {
+    pub(super) fn new(site: &'a Site, new: NewRun, advisor: Advisor, keeper: Option<&'a Keeper>) -> Session<'a> {
         Session { site, new, keeper, state: Mutex::new(State { advisor, ..State::default() }) }
     }
 
     /// Starts a new generation of the agent, with its undo point or branch, and has its view served on `device`.
-    pub fn start(&self, mut warnings: Warnings, quota_bytes: Option<u64>, device: OwnedFd) -> CodedResult<()> {
+    pub(super) fn start(&self, mut warnings: Warnings, quota_bytes: Option<u64>, device: OwnedFd) -> CodedResult<()> {
         if let Site::Workspace(remote) = self.site {
             warnings.print();
             self.state.lock().advisor.remember(warnings.0);
@@ -136,39 +136,39 @@ impl<'a> Session<'a> {
     }
 
     /// `None` until the run has started, and in a workspace.
-    pub fn number(&self) -> Option<u64> {
+    pub(super) fn number(&self) -> Option<u64> {
         Some(self.state.lock().started.as_ref()?.number)
     }
 
     /// The run as it started, if it has a number.
-    pub fn run(&self) -> Option<RunStatus> {
+    pub(super) fn run(&self) -> Option<RunStatus> {
         self.state.lock().advisor.run().cloned()
     }
 
     /// What the command has been denied since the last call.
-    pub fn take_denials(&self, monitor: &Monitor) -> Vec<Denial> {
+    pub(super) fn take_denials(&self, monitor: &Monitor) -> Vec<Denial> {
         self.watch(monitor);
         self.state.lock().advisor.take_denials(self.site)
     }
 
     /// Prints a line now, and keeps it for the next prompt.
-    pub fn warn(&self, line: String) {
+    pub(super) fn warn(&self, line: String) {
         warn(&line);
         self.state.lock().advisor.remember([line]);
     }
 
     /// The warnings, denials and `hints` that the user has not got at a prompt yet.
-    pub fn take_advice(&self, hints: Vec<String>) -> Vec<String> {
+    pub(super) fn take_advice(&self, hints: Vec<String>) -> Vec<String> {
         self.state.lock().advisor.take_advice(hints)
     }
 
     /// The hosts that the command has tried to reach.
-    pub fn contacted(&self) -> BTreeSet<String> {
+    pub(super) fn contacted(&self) -> BTreeSet<String> {
         self.state.lock().contacted.clone()
     }
 
     /// Follows the sandbox for a moment.
-    pub fn watch(&self, monitor: &Monitor) {
+    pub(super) fn watch(&self, monitor: &Monitor) {
         let number = self.number();
         let state = &mut *self.state.lock();
         state.limits_hit = monitor.limits_hit();
@@ -251,7 +251,7 @@ impl<'a> Session<'a> {
 
     /// Ends the run, and says how it went. The daemon notices the end by itself too, but perhaps only after the next
     /// command, such as `undo`. Returns whether the command has had its files until the end.
-    pub fn end(self, wants_summary: bool, advice: summary::Advice<'_>) -> bool {
+    pub(super) fn end(self, wants_summary: bool, advice: summary::Advice<'_>) -> bool {
         let mut state = self.state.into_inner();
         let volume = self.site.volume();
         let mut has_kept_files = true;

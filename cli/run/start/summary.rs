@@ -15,7 +15,7 @@ use super::hosts::UnreachedHosts;
 use crate::rules::denials::{Attempt, Liftable};
 
 /// What a sandbox withholds without noticing.
-pub const IF_SOMETHING_WAS_MISSING: &str = "if the command missed a file or variable, --explain shows what it sees, and \
+pub(super) const IF_SOMETHING_WAS_MISSING: &str = "if the command missed a file or variable, --explain shows what it sees, and \
     --read, --write and --env give it more";
 /// The most paths and rules that are named.
 const MAX_NAMED: usize = 5;

@@ -25,7 +25,7 @@ const MAX_NAMED: usize = 5;
 /// By the name of the secret.
 type Values = BTreeMap<String, String>;
 
-pub fn equip(plan: &mut Plan, project: Option<&ProjectFiles>) -> CodedResult<()> {
+pub(super) fn equip(plan: &mut Plan, project: Option<&ProjectFiles>) -> CodedResult<()> {
     // `secrets::equip` reads the values, and refuses a copy that has one. These are checked once they have their stand-ins.
     let with_servers = plan.sandbox.copies.iter().filter(|copy| copy.content.windows(3).any(|part| part == b"mcp"));
     let paths: Vec<_> = with_servers.map(|copy| copy.path.clone()).collect();

@@ -10,13 +10,13 @@ use serde_json::{Map, Value, json};
 use super::socket::{self, PromptReply};
 
 /// Where the sandbox has this executable, and so its `argv[0]`. Commands cannot change `/dev`.
-pub const PATH: &str = "/dev/nexus-prompt";
+pub(crate) const PATH: &str = "/dev/nexus-prompt";
 /// Set to 0 by a program that begins the step of each prompt itself.
 const STEPS_VARIABLE: &str = "NEXUS_PROMPT_STEPS";
 /// Claude Code also calls the hook when a background task ends. What follows is still the work of a prompt.
 const TASK_NOTICE: &str = "<task-notification>";
 
-pub fn main() -> io::Result<()> {
+pub(crate) fn main() -> io::Result<()> {
     // Agents show this message to the user, but may hide the standard error of a hook that fails.
     let output = respond().unwrap_or_else(
         |error| json!({ "systemMessage": message(&format!("this prompt has no step of its own: {error}")) }),

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 /// JavaScript leaves half a surrogate pair where it cuts a string, which serde refuses. Such a half becomes U+FFFD.
-pub fn parse(bytes: &[u8]) -> serde_json::Result<Value> {
+pub(super) fn parse(bytes: &[u8]) -> serde_json::Result<Value> {
     serde_json::from_slice(bytes).or_else(|_| serde_json::from_str(&repair(&String::from_utf8_lossy(bytes))))
 }
 

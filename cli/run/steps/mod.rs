@@ -86,14 +86,14 @@ impl MissedPrompts {
         is_new.then(|| format!("this prompt has no step of its own: {error}"))
     }
 
-    pub fn notice(self) -> Option<String> {
+    pub(crate) fn notice(self) -> Option<String> {
         let reasons = Vec::from_iter(self.reasons).join("; ");
         (self.count > 0).then(|| format!("no step began at {}: {reasons}", count(self.count, "prompt")))
     }
 }
 
 impl<'a> Steps<'a> {
-    pub fn new(volume: &'a Volume, run: Option<RunStatus>, advice: &'a dyn Advice) -> Self {
+    pub(crate) fn new(volume: &'a Volume, run: Option<RunStatus>, advice: &'a dyn Advice) -> Self {
         let now = Instant::now();
         let state = State {
             checkpoints: RateLimit::new(MAX_CHECKPOINTS, now),
@@ -104,7 +104,7 @@ impl<'a> Steps<'a> {
         Steps { volume, run, advice, state: Mutex::new(state), interceptor: None }
     }
 
-    pub fn finish(self) -> MissedPrompts {
+    pub(crate) fn finish(self) -> MissedPrompts {
         self.state.into_inner().missed
     }
 

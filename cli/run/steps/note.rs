@@ -11,7 +11,7 @@ const MAX_NAME_CHARS: usize = 200;
 /// A list ends with the item that passes this length, since agents cut off a hook's long output.
 const MAX_LIST_BYTES: usize = 2500;
 
-pub fn about_undos(undos: &[UndoRecord], project: &Path) -> Option<String> {
+pub(super) fn about_undos(undos: &[UndoRecord], project: &Path) -> Option<String> {
     let mut items = Vec::new();
     for undo in undos.iter().filter(|undo| undo.path_count > 0) {
         let names = quoted_paths(&undo.paths, project);
@@ -35,13 +35,13 @@ pub fn about_undos(undos: &[UndoRecord], project: &Path) -> Option<String> {
     list(heading, &items)
 }
 
-pub fn about_destroyed(paths: &[RawPath], project: &Path) -> Option<String> {
+pub(super) fn about_destroyed(paths: &[RawPath], project: &Path) -> Option<String> {
     let heading = "Since the last prompt, you have deleted or overwritten work in these files that you did not write, and that \
         git does not have. The user has been told how to bring it back, so do not write it again from memory:";
     list(heading, &quoted_paths(paths, project))
 }
 
-pub fn about_held(paths: &[RawPath], project: &Path) -> Option<String> {
+pub(super) fn about_held(paths: &[RawPath], project: &Path) -> Option<String> {
     let heading = "Your changes of these files are held for review. You see them, but the user's editor and programs will \
         only after the user has run `nexus-fuse accept` outside the sandbox:";
     list(heading, &quoted_paths(paths, project))
@@ -51,7 +51,7 @@ fn quoted_paths(paths: &[RawPath], project: &Path) -> Vec<String> {
     paths.iter().map(|path| quote(&path.0.strip_prefix(project).unwrap_or(&path.0).to_string_lossy())).collect()
 }
 
-pub fn about_denials(denials: &[Denial]) -> Option<String> {
+pub(super) fn about_denials(denials: &[Denial]) -> Option<String> {
     let mut items = Vec::new();
     for denial in denials {
         let mut item = format!("{}: {}", quote(&denial.target), denial.reason);

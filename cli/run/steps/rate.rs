@@ -8,7 +8,7 @@ const BURST: u32 = 20;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A token bucket.
-pub struct RateLimit {
+pub(crate) struct RateLimit {
     /// When the bucket will be full again.
     full_at: Instant,
     taken: u32,
@@ -16,11 +16,11 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
-    pub fn new(max_total: u32, now: Instant) -> RateLimit {
+    pub(super) fn new(max_total: u32, now: Instant) -> RateLimit {
         RateLimit { full_at: now, taken: 0, max_total }
     }
 
-    pub fn take(&mut self, now: Instant) -> CodedResult<()> {
+    pub(super) fn take(&mut self, now: Instant) -> CodedResult<()> {
         if self.taken >= self.max_total {
             return Err(error!(LimitExceeded, "a command can add at most {} such steps to its run", self.max_total)
                 .hint("start a new run"));

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The effect of a request, which decides how it is ordered after detached ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Effect {
+pub(crate) enum Effect {
     /// Has no effect that others can observe.
     Reads,
     /// A change, which can be skipped if its caller is dead.
@@ -34,7 +34,7 @@ pub enum Effect {
 
 impl Effect {
     /// Classifies an operation on `node`. `is_locked` returns whether local programs may hold locks on that inode.
-    pub fn of(node: u64, operation: &Operation<'_>, is_locked: impl Fn() -> bool) -> Effect {
+    pub(super) fn of(node: u64, operation: &Operation<'_>, is_locked: impl Fn() -> bool) -> Effect {
         use Operation::*;
         match operation {
             Setlk { .. } => Effect::Locks(node),
@@ -51,7 +51,7 @@ impl Effect {
 
 /// The requests of one mount that are in flight.
 #[derive(Default)]
-pub struct Callers {
+pub(crate) struct Callers {
     state: Mutex<State>,
     changed: Condvar,
     notifier: OnceLock<Notifier>,
@@ -70,17 +70,17 @@ struct State {
 }
 
 /// Keeps a request registered until dropped.
-pub struct Call<'a>(&'a Callers, u64);
+pub(crate) struct Call<'a>(&'a Callers, u64);
 
 impl Callers {
     /// Sets the notifier that sends early replies.
-    pub fn set_notifier(&self, notifier: Notifier) {
+    pub(super) fn set_notifier(&self, notifier: Notifier) {
         let _ = self.notifier.set(notifier);
     }
 
     /// Registers a request and waits for earlier detached changes. Returns `None` if its caller was killed meanwhile
     /// and the request can be skipped.
-    pub fn begin(&self, header: &Header, effect: Effect) -> Option<Call<'_>> {
+    pub(super) fn begin(&self, header: &Header, effect: Effect) -> Option<Call<'_>> {
         let call = Call(self, header.unique);
         let mut state = self.state.lock();
         state.awaited.insert(header.unique, (header.pid, effect));
@@ -96,12 +96,12 @@ impl Callers {
     }
 
     /// Whether a detached request may still take a lock on `node`.
-    pub fn may_lock(&self, node: u64) -> bool {
+    pub(super) fn may_lock(&self, node: u64) -> bool {
         self.state.lock().detached.values().any(|effect| *effect == Effect::Locks(node))
     }
 
     /// Records that the caller of `request` received a signal.
-    pub fn interrupt(self: &Arc<Self>, request: u64) {
+    pub(super) fn interrupt(self: &Arc<Self>, request: u64) {
         let mut state = self.state.lock();
         state.signalled.insert(request, Instant::now());
         if !state.is_watched {
@@ -140,7 +140,7 @@ impl Callers {
 
 impl Call<'_> {
     /// Claims the right to reply. Returns `false` if the caller already got an early reply.
-    pub fn claim_reply(&self) -> bool {
+    pub(super) fn claim_reply(&self) -> bool {
         self.0.state.lock().awaited.remove(&self.1).is_some()
     }
 }

@@ -22,7 +22,7 @@ static IS_RECOVERING: AtomicBool = AtomicBool::new(false);
 pub(crate) struct ClosedDirs(());
 
 impl ClosedDirs {
-    pub fn new(dirs: BTreeMap<FileId, PathBuf>) -> ClosedDirs {
+    pub(crate) fn new(dirs: BTreeMap<FileId, PathBuf>) -> ClosedDirs {
         IS_RECOVERING.store(true, Ordering::SeqCst);
         IS_ANY_CLOSED.store(!dirs.is_empty(), Ordering::SeqCst);
         *CLOSED.lock() = dirs;

@@ -11,7 +11,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(250);
 const PAUSE_FACTOR: u32 = 30;
 const MAX_INTERVAL: Duration = Duration::from_secs(3);
 
-pub struct Watches {
+pub(crate) struct Watches {
     /// The mount's device number, as `fdinfo` prints it.
     device: String,
     /// The `fdinfo` files of the inotify instances that had a watch in the mount at the last search.
@@ -20,7 +20,7 @@ pub struct Watches {
 }
 
 impl Watches {
-    pub fn new(major: u32, minor: u32) -> Watches {
+    pub(super) fn new(major: u32, minor: u32) -> Watches {
         Watches {
             device: format!("sdev:{:x}", major << 20 | minor),
             instances: Vec::new(),
@@ -29,7 +29,7 @@ impl Watches {
     }
 
     /// The watched inode numbers, or `None` if no watcher is known and it is too early to search again.
-    pub fn inodes(&mut self) -> Option<HashSet<u64>> {
+    pub(super) fn inodes(&mut self) -> Option<HashSet<u64>> {
         let start = Instant::now();
         let searches = start >= self.next_search;
         if searches {

@@ -8,13 +8,13 @@ use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
 /// Maximum number of blocked lock requests per mount. Each occupies a thread.
-pub const MAX_LOCK_WAITS: usize = 192;
+pub(crate) const MAX_LOCK_WAITS: usize = 192;
 /// Maximum number of interrupts remembered for requests that have not arrived yet.
 const MAX_EARLY_INTERRUPTS: usize = 256;
 
 /// The blocked lock requests of one mount, by request id.
 #[derive(Default)]
-pub struct LockWaits {
+pub(crate) struct LockWaits {
     state: Mutex<Waiting>,
 }
 
@@ -31,7 +31,7 @@ struct Waiting {
 
 impl LockWaits {
     /// Runs `work`, which blocks on a lock on behalf of request `unique`.
-    pub fn wait(&self, unique: u64, work: impl FnOnce(&LockTicket) -> Result<()>) -> Result<()> {
+    pub(super) fn wait(&self, unique: u64, work: impl FnOnce(&LockTicket) -> Result<()>) -> Result<()> {
         let ticket = Arc::new(LockTicket::default());
         {
             let mut state = self.state.lock();
@@ -56,7 +56,7 @@ impl LockWaits {
     }
 
     /// While the connection is paused, cancels all waits so that they can be repeated later.
-    pub fn set_paused(&self, is_paused: bool) {
+    pub(super) fn set_paused(&self, is_paused: bool) {
         let state = &mut *self.state.lock();
         state.is_paused = is_paused;
         for (unique, ticket) in state.tickets.iter().filter(|(_, ticket)| is_paused && !ticket.is_cancelled()) {
@@ -66,17 +66,17 @@ impl LockWaits {
     }
 
     /// Whether a request's wait has ended for a pause, and not for a signal.
-    pub fn take_postponed(&self, unique: u64) -> bool {
+    pub(super) fn take_postponed(&self, unique: u64) -> bool {
         self.state.lock().postponed.remove(&unique)
     }
 
     /// The interrupts that have found no waiting request.
-    pub fn interrupts(&self) -> Vec<u64> {
+    pub(super) fn interrupts(&self) -> Vec<u64> {
         self.state.lock().early.iter().copied().collect()
     }
 
     /// Cancels the wait of request `unique`, whose caller received a signal.
-    pub fn interrupt(&self, unique: u64) {
+    pub(super) fn interrupt(&self, unique: u64) {
         let mut state = self.state.lock();
         state.postponed.remove(&unique);
         if let Some(ticket) = state.tickets.get(&unique) {
@@ -90,7 +90,7 @@ impl LockWaits {
     }
 
     /// Cancels all current and future waits, because the connection has ended.
-    pub fn end(&self) {
+    pub(super) fn end(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
         state.tickets.values().for_each(|ticket| ticket.cancel());

@@ -10,19 +10,18 @@ mod lock_waits;
 mod observed;
 pub(crate) mod patch;
 pub(crate) mod readdir32;
-pub mod translate;
+mod translate;
 mod view;
 
-pub use coherence::Outdated;
 use coherence::PatchChanges;
-pub(crate) use coherence::WritebackSender;
+pub(crate) use coherence::{Outdated, WritebackSender};
 pub(crate) use handler::{
-    ANNOUNCE_BEGIN, ANNOUNCE_END, ANNOUNCE_REPLY, AppendGate, SavedHandler, WAKE_TIME, WriteBackError, cache_listings,
-    cache_names, disown_old_nodes, drop_old_names, edit_listener_for_tracked, has_unseen_opens, listener_for_overlay,
-    listener_for_tracked, map_owners, offer_replay, share_with_group, snapshot_file, wake_watchers, write_back_pages,
-    written_files,
+    ANNOUNCE_BEGIN, ANNOUNCE_END, ANNOUNCE_REPLY, AppendGate, BlockingInvalidator, FuseHandler, HandlerOptions,
+    SavedHandler, WAKE_TIME, WriteBackError, cache_listings, cache_names, disown_old_nodes, drop_old_names,
+    edit_listener_for_tracked, has_unseen_opens, listener_for_overlay, listener_for_tracked, map_owners, offer_replay,
+    share_with_group, snapshot_file, wake_watchers, write_back_pages, written_files,
 };
-pub use handler::{BlockingInvalidator, FuseHandler, HandlerOptions};
-pub use lock_waits::MAX_LOCK_WAITS;
+pub(crate) use lock_waits::MAX_LOCK_WAITS;
 pub(crate) use observed::Observed;
-pub use view::{Coherence, Ownership, View};
+pub use view::Ownership;
+pub(crate) use view::{Coherence, View};

@@ -21,7 +21,7 @@ pub(crate) struct Observed {
 impl Observed {
     /// Wraps the handler of the mount at `target`, which is the view of `principal` if there is one. See [`Origin`] for
     /// `is_sandboxed`.
-    pub fn new(
+    pub(crate) fn new(
         inner: Arc<FuseHandler>,
         view: View,
         (target, principal): (&Path, Option<String>),

@@ -28,7 +28,7 @@ const INO_BITS: u32 = 24;
 
 /// Translates between positions and cookies for one mount.
 #[derive(Default)]
-pub struct Cookies(Mutex<Table>);
+pub(crate) struct Cookies(Mutex<Table>);
 
 /// The current generation and the one before it. Older indexes have expired.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ impl Cookies {
     }
 
     /// The cookie of the entry at `position`, which is followed by the entry at `next`.
-    pub fn cookie(&self, position: u64, next: Option<u64>) -> u64 {
+    pub(super) fn cookie(&self, position: u64, next: Option<u64>) -> u64 {
         let bucket = position >> BUCKET_SHIFT;
         if position < FIRST_BUCKET {
             return position;
@@ -71,7 +71,7 @@ impl Cookies {
     }
 
     /// The position after which a listing resumes. A cookie that has expired is an error, never a wrong listing.
-    pub fn position(&self, cookie: u64) -> Result<u64> {
+    pub(super) fn position(&self, cookie: u64) -> Result<u64> {
         match cookie {
             ..FIRST_BUCKET => Ok(cookie),
             FIRST_BUCKET..FIRST_INDEX => Ok(((cookie - FIRST_BUCKET + 1) << BUCKET_SHIFT) - 1),
@@ -88,7 +88,7 @@ impl Cookies {
 /// They are handed out in blocks from the 2^24 numbers above 2^31, which no zone uses. Once those are used up, further
 /// files keep their wide numbers.
 #[derive(Default)]
-pub struct NarrowInos(Mutex<HashMap<u64, u64>>);
+pub(crate) struct NarrowInos(Mutex<HashMap<u64, u64>>);
 
 impl NarrowInos {
     pub(super) fn save(&self) -> Vec<(u64, u64)> {
@@ -100,7 +100,7 @@ impl NarrowInos {
     }
 
     /// The number that is shown for `file`. It stays the same for the life of the mount.
-    pub fn narrow(&self, file: FileId) -> u64 {
+    pub(super) fn narrow(&self, file: FileId) -> u64 {
         const BLOCK: u64 = 256;
         let mut blocks = self.0.lock();
         let next = blocks.len() as u64;
@@ -117,12 +117,12 @@ const SUBSTITUTES: Range<u64> = 1 << 30..NARROW;
 const SUBSTITUTE_BLOCK: u64 = 4096;
 
 /// The substitutes of this process. All its mounts share them, so that they show the same numbers.
-pub static SUBSTITUTE_INOS: LazyLock<SubstituteInos> = LazyLock::new(SubstituteInos::default);
+pub(crate) static SUBSTITUTE_INOS: LazyLock<SubstituteInos> = LazyLock::new(SubstituteInos::default);
 
 /// Gives 32-bit numbers to the inodes that [`swap_ino`] has none for. Once 2^18 blocks are in use, further inodes keep
 /// their wide numbers.
 #[derive(Default)]
-pub struct SubstituteInos(Mutex<Blocks>);
+pub(crate) struct SubstituteInos(Mutex<Blocks>);
 
 #[derive(Default)]
 struct Blocks {
@@ -133,7 +133,7 @@ struct Blocks {
 
 impl SubstituteInos {
     /// The inode number that is shown for a node id.
-    pub fn narrow(&self, number: u64) -> u64 {
+    pub(super) fn narrow(&self, number: u64) -> u64 {
         let swapped = swap_ino(number);
         let is_swapped_in = swapped != number && u32::try_from(swapped).is_ok();
         if number < SUBSTITUTES.start || is_swapped_in || is_attached(FileId(number)) {
@@ -144,18 +144,18 @@ impl SubstituteInos {
     }
 
     /// The node id for which an inode number is shown.
-    pub fn widen(&self, shown: u64) -> u64 {
+    pub(crate) fn widen(&self, shown: u64) -> u64 {
         let position = SUBSTITUTES.contains(&shown).then(|| (shown - SUBSTITUTES.start) / SUBSTITUTE_BLOCK);
         let block = position.and_then(|position| self.0.lock().wide.get(position as usize).copied());
         block.map_or(swap_ino(shown), |block| block * SUBSTITUTE_BLOCK + shown % SUBSTITUTE_BLOCK)
     }
 
-    pub fn save(&self) -> Vec<u64> {
+    pub(crate) fn save(&self) -> Vec<u64> {
         self.0.lock().wide.clone()
     }
 
     /// Takes over the substitutes of the previous daemon. None must have been given out yet.
-    pub fn restore(&self, saved: &[u64]) {
+    pub(crate) fn restore(&self, saved: &[u64]) {
         let mut blocks = self.0.lock();
         for block in saved {
             blocks.position(*block);

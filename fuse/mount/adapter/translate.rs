@@ -46,7 +46,7 @@ const F_UNLCK: u32 = 2;
 
 /// The action that a lock type requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LockKind {
+pub(crate) enum LockKind {
     /// Take a shared or an exclusive lock.
     Take {
         /// Whether the lock is exclusive.
@@ -57,7 +57,7 @@ pub enum LockKind {
 }
 
 /// Parses the lock type of fcntl(2).
-pub fn lock_kind(kind: u32) -> Result<LockKind> {
+pub(super) fn lock_kind(kind: u32) -> Result<LockKind> {
     match kind {
         F_RDLCK => Ok(LockKind::Take { exclusive: false }),
         F_WRLCK => Ok(LockKind::Take { exclusive: true }),
@@ -68,7 +68,7 @@ pub fn lock_kind(kind: u32) -> Result<LockKind> {
 
 /// Builds the GETLK reply from the conflicting lock, if there is one. The pid is reported only for a lock held on this
 /// node, because a remote pid would name an unrelated local process.
-pub fn lock_answer(requested: &FileLock, found: Option<LockFound>) -> FileLock {
+pub(super) fn lock_answer(requested: &FileLock, found: Option<LockFound>) -> FileLock {
     let Some(LockFound { lock, is_here }) = found else { return FileLock { kind: F_UNLCK, ..*requested } };
     let kind = if lock.exclusive || !is_here && is_sqlite_wal_probe(requested) { F_WRLCK } else { F_RDLCK };
     FileLock { start: lock.start, end: lock.end, kind, pid: if is_here { lock.pid } else { 0 } }
@@ -83,7 +83,7 @@ fn is_sqlite_wal_probe(requested: &FileLock) -> bool {
 
 /// The kind of file that mknod(2) creates, from `st_mode` and the device number. Linux never creates directories or
 /// symbolic links this way.
-pub fn node_kind(mode: u32, rdev: u32) -> Result<NewKind> {
+pub(super) fn node_kind(mode: u32, rdev: u32) -> Result<NewKind> {
     match mode & 0o170_000 {
         0 | 0o100_000 => Ok(NewKind::Regular),
         0o010_000 => Ok(NewKind::Fifo),
@@ -95,12 +95,12 @@ pub fn node_kind(mode: u32, rdev: u32) -> Result<NewKind> {
 }
 
 /// The context of a request. Linux says per request whether privileges are to be dropped.
-pub fn context(header: &Header) -> RequestContext<'static> {
+pub(super) fn context(header: &Header) -> RequestContext<'static> {
     RequestContext::new(header.uid, header.gid).with_process(header.pid).with_drops_privileges(false)
 }
 
 /// Parses the flags of open(2).
-pub fn open_flags(flags: u32) -> OpenFlags {
+pub(super) fn open_flags(flags: u32) -> OpenFlags {
     OpenFlags {
         read: flags & O_ACCMODE != O_WRONLY,
         write: flags & O_ACCMODE != O_RDONLY,
@@ -112,7 +112,7 @@ pub fn open_flags(flags: u32) -> OpenFlags {
 }
 
 /// The change that SETATTR asks for, on a mount that shows `owner`.
-pub fn set_attr(set: &SetAttr, owner: Ownership) -> Result<vfs::SetAttr> {
+pub(super) fn set_attr(set: &SetAttr, owner: Ownership) -> Result<vfs::SetAttr> {
     let time = |time| match time {
         SetTime::Now => vfs::SetTime::Now,
         SetTime::At(time) => vfs::SetTime::At(Timestamp { sec: time.sec, nsec: time.nsec }),
@@ -123,13 +123,13 @@ pub fn set_attr(set: &SetAttr, owner: Ownership) -> Result<vfs::SetAttr> {
 }
 
 /// The lock that GETLK or SETLK refers to.
-pub fn lock_request(request: &LockRequest, exclusive: bool) -> fs::LockRequest {
+pub(super) fn lock_request(request: &LockRequest, exclusive: bool) -> fs::LockRequest {
     let FileLock { start, end, pid, .. } = request.lock;
     fs::LockRequest { owner: request.owner, flock: request.flock, pid, exclusive, start, end }
 }
 
 /// Parses the mode of fallocate(2).
-pub fn range_op(mode: u32) -> Result<RangeOp> {
+pub(super) fn range_op(mode: u32) -> Result<RangeOp> {
     const PUNCH: u32 = FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE;
     const ZERO_KEEP: u32 = FALLOC_FL_ZERO_RANGE | FALLOC_FL_KEEP_SIZE;
     match mode {
@@ -145,7 +145,7 @@ pub fn range_op(mode: u32) -> Result<RangeOp> {
 }
 
 /// Parses the flags of renameat2(2): how to treat the target, and whether to leave a whiteout.
-pub fn rename_mode(flags: u32) -> Result<(RenameMode, bool)> {
+pub(super) fn rename_mode(flags: u32) -> Result<(RenameMode, bool)> {
     const NOREPLACE_WHITEOUT: u32 = RENAME_NOREPLACE | RENAME_WHITEOUT;
     match flags {
         0 => Ok((RenameMode::Replace, false)),
@@ -158,7 +158,7 @@ pub fn rename_mode(flags: u32) -> Result<(RenameMode, bool)> {
 }
 
 /// Parses the flags of setxattr(2).
-pub fn xattr_mode(flags: u32) -> Result<XattrMode> {
+pub(super) fn xattr_mode(flags: u32) -> Result<XattrMode> {
     match flags {
         0 => Ok(XattrMode::Set),
         XATTR_CREATE => Ok(XattrMode::Create),
@@ -168,7 +168,7 @@ pub fn xattr_mode(flags: u32) -> Result<XattrMode> {
 }
 
 /// Parses the `whence` of lseek(2).
-pub fn seek(whence: u32) -> Result<Seek> {
+pub(super) fn seek(whence: u32) -> Result<Seek> {
     match whence {
         SEEK_DATA => Ok(Seek::Data),
         SEEK_HOLE => Ok(Seek::Hole),
@@ -178,7 +178,7 @@ pub fn seek(whence: u32) -> Result<Seek> {
 
 /// The reply to getxattr(2) or listxattr(2).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum XattrAnswer<'a> {
+pub(crate) enum XattrAnswer<'a> {
     /// The length of the value, for a caller that passed no buffer.
     Size(u32),
     /// The value.
@@ -186,7 +186,7 @@ pub enum XattrAnswer<'a> {
 }
 
 /// Fits `value` to the caller's buffer of `size` bytes, where 0 asks for the length only.
-pub fn xattr_answer(value: &[u8], size: u32) -> Result<XattrAnswer<'_>> {
+pub(super) fn xattr_answer(value: &[u8], size: u32) -> Result<XattrAnswer<'_>> {
     let len = u32::try_from(value.len()).map_err(|_| Error::TooLong)?;
     match size {
         0 => Ok(XattrAnswer::Size(len)),

@@ -12,22 +12,22 @@ use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, Timestamp,
 const FUSE_ROOT: u64 = nexus_fuse_transport::abi::ROOT_ID;
 
 /// `st_blksize`.
-pub const BLOCK_BYTES: u32 = 4096;
+pub(super) const BLOCK_BYTES: u32 = 4096;
 
 /// How long Linux may cache entries and attributes that only change through this mount. It is finite because Linux
 /// converts it to a deadline in jiffies.
-pub const LONG_TTL: Duration = Duration::from_secs(3600);
+pub(super) const LONG_TTL: Duration = Duration::from_secs(3600);
 
 /// The cache lifetime for files that other nodes can change. Changes are invalidated explicitly, so this only bounds
 /// staleness when a reply races with an invalidation.
-pub const FILE_TTL: Duration = Duration::from_secs(1);
+pub(super) const FILE_TTL: Duration = Duration::from_secs(1);
 /// The cache lifetime for names that cannot be invalidated reliably: directories (Linux keeps one while it caches names
 /// in it), symbolic links (paths lead through them too), and all names if Linux cannot prune dentries.
-pub const NAME_TTL: Duration = Duration::from_millis(10);
+pub(super) const NAME_TTL: Duration = Duration::from_millis(10);
 
 /// The kind of a FUSE connection. It cannot change later: Linux remembers the requests that a daemon declined.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Coherence {
+pub(crate) enum Coherence {
     /// The plain mount: it serves local files only, and Linux opens, caches and locks them without asking the daemon.
     #[default]
     Sole,
@@ -47,7 +47,7 @@ pub struct Ownership {
 impl Ownership {
     /// Returns the part of a chown that is to be stored. Setting an overridden id to its apparent value does nothing,
     /// and setting it to another value fails with EPERM.
-    pub fn accept(&self, uid: Option<u32>, gid: Option<u32>) -> Result<(Option<u32>, Option<u32>)> {
+    pub(super) fn accept(&self, uid: Option<u32>, gid: Option<u32>) -> Result<(Option<u32>, Option<u32>)> {
         fn one(shown: Option<u32>, wanted: Option<u32>) -> Result<Option<u32>> {
             match (shown, wanted) {
                 (Some(shown), Some(wanted)) if shown == wanted => Ok(None),
@@ -61,7 +61,7 @@ impl Ownership {
 
 /// How one mount presents the file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct View {
+pub(crate) struct View {
     /// The directory that is mounted.
     pub root: FileId,
     /// The apparent owner of the files.
@@ -72,12 +72,12 @@ pub struct View {
 
 impl View {
     /// Maps a FUSE node id to a file. The mounted directory and the FUSE root swap ids, so the mapping is one-to-one.
-    pub fn node(&self, fuse_id: u64) -> FileId {
+    pub(crate) fn node(&self, fuse_id: u64) -> FileId {
         FileId(self.swap(fuse_id))
     }
 
     /// Maps a file to its FUSE node id, which is also its `st_ino`.
-    pub fn fuse_id(&self, node: FileId) -> u64 {
+    pub(super) fn fuse_id(&self, node: FileId) -> u64 {
         self.swap(node.0)
     }
 
@@ -132,7 +132,7 @@ impl View {
     }
 
     /// Attributes as this mount shows them.
-    pub fn attr(&self, attr: &fs::Attr) -> Attr {
+    pub(super) fn attr(&self, attr: &fs::Attr) -> Attr {
         let inode = self.owned(attr.inode);
         Attr {
             ino: self.fuse_id(attr.node),

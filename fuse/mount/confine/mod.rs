@@ -57,7 +57,7 @@ enum Notice {
 }
 
 /// Treats the ids that cannot be an unprivileged user's as nobody.
-pub fn effective_user(user: HostUser) -> HostUser {
+fn effective_user(user: HostUser) -> HostUser {
     if matches!(user, HostUser::Uid(0 | u32::MAX)) { HostUser::Nobody } else { user }
 }
 

@@ -66,7 +66,7 @@ impl Tuning {
 }
 
 /// Configures the allocator of the whole process, and returns free memory to Linux until the result is dropped.
-pub fn keep_within(limit_bytes: u64) -> Option<Worker> {
+pub(super) fn keep_within(limit_bytes: u64) -> Option<Worker> {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
     let chosen_arenas = std::env::var("MALLOC_ARENA_MAX").ok().and_then(|arenas| arenas.parse().ok());
     Tuning::new(limit_bytes, cores, chosen_arenas).apply();

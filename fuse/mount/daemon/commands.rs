@@ -202,7 +202,7 @@ impl MountCommands {
             fs.set_hard(is_hard);
         }
         if let Some(read_only) = options.zone_read_only {
-            fs.set_no_majority_read_only(read_only);
+            fs.set_no_quorum_read_only(read_only);
         }
         self.mounts
             .volume

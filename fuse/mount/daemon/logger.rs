@@ -36,13 +36,13 @@ pub fn init(level: log::LevelFilter) {
 }
 
 /// Redirects the log to the file at `path`.
-pub fn to_file(path: &Path) -> io::Result<()> {
+pub(crate) fn to_file(path: &Path) -> io::Result<()> {
     *LOG_FILE.lock() = Some(LogFile::open(path)?);
     Ok(())
 }
 
 /// Reopens the log file, after an external tool has rotated it.
-pub fn reopen() -> io::Result<()> {
+pub(super) fn reopen() -> io::Result<()> {
     if let Some(file) = &mut *LOG_FILE.lock() {
         *file = LogFile::open(&file.path)?;
     }

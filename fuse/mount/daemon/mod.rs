@@ -27,6 +27,6 @@ mod writeback;
 
 pub use launch::{Ready, Reporter, spawn, start};
 pub use nexus_server::{Extras, ServerSettings};
-pub use run::{Failure, Plan, run, serve};
+pub use run::{Plan, run, serve};
 pub(crate) use serving::DETACH_TIMEOUT;
 pub(crate) use writeback::concerns_files;

@@ -23,7 +23,7 @@ pub struct Plan {
 
 impl Plan {
     /// The log file in the data directory.
-    pub fn daemon_log(&self) -> PathBuf {
+    pub(super) fn daemon_log(&self) -> PathBuf {
         Layout::of(&self.config.data).daemon_log
     }
 }

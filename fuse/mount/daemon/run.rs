@@ -14,7 +14,7 @@ use nexus_server::{Extras, distro};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub use super::events::{Event, SignalWatch};
-pub use super::failure::Failure;
+pub(crate) use super::failure::Failure;
 use super::launch::Ready;
 use super::mounts::overlap::{check_not_hidden, check_outside};
 use super::mounts::{Mounts, recover};

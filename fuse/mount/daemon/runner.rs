@@ -24,7 +24,7 @@ pub(super) struct TaskRunner {
 }
 
 impl TaskRunner {
-    pub fn new(server: &Arc<VolumeServer>, mounts: &Arc<Mounts>) -> Arc<TaskRunner> {
+    pub(super) fn new(server: &Arc<VolumeServer>, mounts: &Arc<Mounts>) -> Arc<TaskRunner> {
         Arc::new(TaskRunner {
             server: Arc::downgrade(server),
             mounts: Arc::downgrade(mounts),
@@ -33,7 +33,7 @@ impl TaskRunner {
     }
 
     /// Kills all commands, waits for them, and starts no more.
-    pub fn stop(&self) {
+    pub(super) fn stop(&self) {
         self.mounts.upgrade().inspect(|mounts| mounts.volume.service_manager().set_runner(None));
         *self.is_stopped.write() = true;
     }

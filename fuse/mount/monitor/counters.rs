@@ -15,11 +15,11 @@ const OPCODES: usize = 64;
 const ERRNOS: usize = 136;
 
 /// The counters of this process.
-pub static COUNTERS: Counters = Counters::new();
+pub(crate) static COUNTERS: Counters = Counters::new();
 
 /// How a request ended.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     /// The time that the daemon took.
     pub elapsed: Duration,
     /// The content that was read, written or copied.
@@ -29,13 +29,13 @@ pub struct Outcome {
 
 impl Outcome {
     /// The error, unless it is ENOSYS. That only tells Linux to do without the request, and no program sees it.
-    pub fn failure(&self) -> Option<Errno> {
+    fn failure(&self) -> Option<Errno> {
         self.error.filter(|errno| *errno != Errno::ENOSYS)
     }
 }
 
 /// A slot for each opcode. Slot 0 takes the opcodes that are out of range.
-pub struct Counters([Slot; OPCODES]);
+pub(crate) struct Counters([Slot; OPCODES]);
 
 #[repr(C, align(64))]
 struct Slot {
@@ -71,11 +71,11 @@ impl Counters {
     }
 
     /// Counts a request as in flight until [`Counters::finish`].
-    pub fn start(&self, opcode: u32) {
+    pub(crate) fn start(&self, opcode: u32) {
         self.slot(opcode).started.fetch_add(1, Relaxed);
     }
 
-    pub fn finish(&self, opcode: u32, outcome: &Outcome) {
+    pub(crate) fn finish(&self, opcode: u32, outcome: &Outcome) {
         let (slot, nanoseconds) = (self.slot(opcode), outcome.elapsed.as_nanos() as u64);
         let add = |counter: Option<&AtomicU64>| counter.map(|counter| counter.fetch_add(1, Relaxed));
         slot.nanoseconds.fetch_add(nanoseconds, Relaxed);
@@ -89,7 +89,7 @@ impl Counters {
     }
 
     /// The counters of the operations that have occurred, by name.
-    pub fn read(&self) -> BTreeMap<String, OperationCounters> {
+    pub(crate) fn read(&self) -> BTreeMap<String, OperationCounters> {
         let mut all = BTreeMap::<String, OperationCounters>::new();
         for (opcode, slot) in (0..).zip(&self.0).filter(|(_, slot)| slot.started.load(Relaxed) > 0) {
             // Some operations have two opcodes.
@@ -111,14 +111,14 @@ impl Counters {
 }
 
 /// The name of an opcode in metrics and traces.
-pub fn operation_name(opcode: u32) -> &'static str {
+pub(super) fn operation_name(opcode: u32) -> &'static str {
     let mut header = Header::default();
     header.opcode = opcode;
     Some(header.name()).filter(|name| !name.contains(' ')).unwrap_or("other")
 }
 
 /// The name of an error number, such as `ENOENT`.
-pub fn errno_name(errno: i32) -> String {
+pub(super) fn errno_name(errno: i32) -> String {
     match nix::errno::Errno::from_raw(errno) {
         nix::errno::Errno::UnknownErrno => "other".to_owned(),
         known => format!("{known:?}"),

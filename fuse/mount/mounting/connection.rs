@@ -88,24 +88,24 @@ impl Connection {
     }
 
     /// Whether this process serves a mount that is not among `known`.
-    pub fn exist_besides(known: &[Connection]) -> bool {
+    pub(crate) fn exist_besides(known: &[Connection]) -> bool {
         let is_known = |handler: &Arc<FuseHandler>| known.iter().any(|one| Arc::ptr_eq(&one.handler, handler));
         HANDLERS.lock().iter().filter_map(Weak::upgrade).any(|handler| !handler.has_ended() && !is_known(&handler))
     }
 
-    pub fn transport(&self) -> Transport {
+    pub(crate) fn transport(&self) -> Transport {
         self.session.transport()
     }
 
     /// Fails if an open file could not be handed over.
-    pub fn check_open_files(&self) -> CodedResult<()> {
+    pub(crate) fn check_open_files(&self) -> CodedResult<()> {
         SavedHandler::check(&self.handler)
             .map_err(|problem| error!(Busy, "in {}, {problem}", printable(&self.target)).hint("close it first"))
     }
 
     /// Drains the requests in flight. It may take several attempts, because a request can depend on later ones, as a seek
     /// does on the write-back of a mapping.
-    pub fn pause(&self, deadline: Instant) -> CodedResult<()> {
+    pub(crate) fn pause(&self, deadline: Instant) -> CodedResult<()> {
         let mut timeout = FIRST_DRAIN_TIMEOUT;
         while !self.session.pause(deadline.min(Instant::now() + timeout)) || self.handler.is_forcing_writeback() {
             self.session.resume();
@@ -119,18 +119,18 @@ impl Connection {
         Ok(())
     }
 
-    pub fn resume(&self) {
+    pub(crate) fn resume(&self) {
         self.session.resume();
     }
 
     /// Resumes a connection that another process has paused.
-    pub fn resume_adopted(&self) {
+    pub(crate) fn resume_adopted(&self) {
         SavedHandler::invalidate_zones(&self.handler);
         self.resume();
     }
 
     /// Returns the state of a paused connection.
-    pub fn save(&self) -> SavedConnection {
+    pub(crate) fn save(&self) -> SavedConnection {
         let ((session, descriptor), handler) = (self.session.save(), SavedHandler::of(&self.handler));
         let (target, descriptor) = (RawPath(self.target.clone()), Descriptor(descriptor));
         SavedConnection { target, descriptor, device: self.device, session, handler }

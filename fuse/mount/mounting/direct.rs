@@ -29,7 +29,7 @@ const MOUNT_ATTRIBUTES: [(MountFlags, MountAttrFlags); 8] = [
 ];
 
 /// Mounts a new connection on `target`, and returns its device.
-pub fn mount(fs_type: &str, source: &str, target: &Path, options: &MountOptions) -> Result<OwnedFd, MountError> {
+pub(super) fn mount(fs_type: &str, source: &str, target: &Path, options: &MountOptions) -> Result<OwnedFd, MountError> {
     let device = device::open()?;
     let refused = |error| MountError::Refused { target: target.to_owned(), error };
     let data = CString::new(data(device.as_raw_fd(), options)).map_err(|error| refused(error.into()))?;
@@ -46,7 +46,7 @@ pub(crate) fn can_mount_beneath() -> bool {
 }
 
 /// Mounts a new connection beneath the mount on `target`, and returns its device. It appears when that is detached.
-pub fn mount_beneath(fs_type: &str, source: &str, target: &Path, options: &MountOptions) -> io::Result<OwnedFd> {
+pub(super) fn mount_beneath(fs_type: &str, source: &str, target: &Path, options: &MountOptions) -> io::Result<OwnedFd> {
     let device = device::open().map_err(io::Error::other)?;
     let context = rustix::mount::fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
     let flags = options.flags(MountFlags::empty());
@@ -95,7 +95,7 @@ fn data_words(fd: i32, options: &MountOptions) -> Vec<String> {
 }
 
 /// Unmounts `target`. With `lazy`, it is detached now and released once it is unused.
-pub fn unmount(target: &Path, lazy: bool) -> io::Result<()> {
+pub(super) fn unmount(target: &Path, lazy: bool) -> io::Result<()> {
     let how = if lazy { UnmountFlags::DETACH } else { UnmountFlags::empty() };
     Ok(rustix::mount::unmount(target, how | UnmountFlags::NOFOLLOW)?)
 }

@@ -18,7 +18,7 @@ const PROGRAMS: [&str; 2] = ["fusermount3", "fusermount"];
 
 /// Mounts a new connection on `target`, and returns its device, which fusermount3 sends over a socket. The socket is
 /// passed as standard input, so that no descriptor leaks to other child processes.
-pub fn mount(fs_type: &str, source: &str, target: &Path, options: &MountOptions) -> Result<OwnedFd, MountError> {
+pub(super) fn mount(fs_type: &str, source: &str, target: &Path, options: &MountOptions) -> Result<OwnedFd, MountError> {
     if options.root_only {
         return Err(MountError::NotRoot);
     }
@@ -50,7 +50,7 @@ pub fn mount(fs_type: &str, source: &str, target: &Path, options: &MountOptions)
 }
 
 /// Unmounts `target`.
-pub fn unmount(target: &Path, lazy: bool) -> Result<(), MountError> {
+pub(super) fn unmount(target: &Path, lazy: bool) -> Result<(), MountError> {
     let failed = |message: String| MountError::FusermountUnmount { target: target.to_owned(), message };
     let output = Command::new(program()?)
         .arg(if lazy { "-uz" } else { "-u" })
@@ -75,7 +75,7 @@ fn error_message(output: &Output) -> String {
 }
 
 /// Finds fusermount3 in `PATH` or in the usual system directories.
-pub fn program() -> Result<PathBuf, MountError> {
+pub(super) fn program() -> Result<PathBuf, MountError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs: Vec<PathBuf> = std::env::split_paths(&path).chain(["/usr/bin".into(), "/bin".into()]).collect();
     PROGRAMS

@@ -22,7 +22,7 @@ static FOLLOWS_CRASH: AtomicBool = AtomicBool::new(false);
 static INHERITED: Mutex<Vec<(MountRecord, Option<OwnedFd>)>> = Mutex::new(Vec::new());
 
 /// A connection that has outlived its daemon. Its requests wait, so its mount must not be accessed until it is served.
-pub struct HeldConnection {
+pub(crate) struct HeldConnection {
     pub descriptor: OwnedFd,
     pub device: (u32, u32),
     pub session: SavedSession,
@@ -44,38 +44,38 @@ pub fn connect() -> std::io::Result<()> {
 }
 
 /// The socket, for the daemon that follows a restart.
-pub fn save() -> std::io::Result<Option<Descriptor>> {
+pub(crate) fn save() -> std::io::Result<Option<Descriptor>> {
     SOCKET.get().map(|socket| socket.try_clone().map(Descriptor::new)).transpose()
 }
 
 /// Goes on with the socket of the daemon before a restart.
-pub fn restore(saved: &Descriptor) -> std::io::Result<()> {
+pub(crate) fn restore(saved: &Descriptor) -> std::io::Result<()> {
     let _ = SOCKET.set(saved.duplicate()?);
     Ok(())
 }
 
 /// Whether the supervisor has to hold the connections, because this process could not replace a dead mount in one step.
-pub fn needs_connections() -> bool {
+pub(crate) fn needs_connections() -> bool {
     SOCKET.get().is_some() && !can_mount_beneath()
 }
 
 /// Whether a supervisor has started this daemon after a crash.
-pub fn follows_crash() -> bool {
+pub(crate) fn follows_crash() -> bool {
     FOLLOWS_CRASH.load(Ordering::Relaxed)
 }
 
 /// The mounts of the daemon that crashed, oldest first.
-pub fn inherited() -> Vec<MountRecord> {
+pub(crate) fn inherited() -> Vec<MountRecord> {
     INHERITED.lock().iter().map(|(record, _)| record.clone()).collect()
 }
 
 /// Whether a [`HeldConnection`] is mounted on `target`.
-pub fn is_held(target: &Path) -> bool {
+pub(super) fn is_held(target: &Path) -> bool {
     INHERITED.lock().iter().any(|(record, connection)| connection.is_some() && is_on(record, target))
 }
 
 /// Takes the connection that is mounted on `target`.
-pub fn take_held(target: &Path) -> Option<HeldConnection> {
+pub(super) fn take_held(target: &Path) -> Option<HeldConnection> {
     let mut inherited = INHERITED.lock();
     let (record, connection) = inherited.iter_mut().find(|(record, _)| is_on(record, target))?;
     Some(HeldConnection { descriptor: connection.take()?, device: record.device, session: record.session.take()? })
@@ -87,13 +87,13 @@ fn is_on(record: &MountRecord, target: &Path) -> bool {
 }
 
 /// Reports that all mounts are back that can be. The other connections die.
-pub fn recovered() {
+pub(crate) fn recovered() {
     INHERITED.lock().clear();
     report(&Message::Done, None);
 }
 
 /// Reports a new mount.
-pub fn mounted(mounted: &Mounted, shown: Shown, options: &str) {
+pub(crate) fn mounted(mounted: &Mounted, shown: Shown, options: &str) {
     // A mount inside another is detached when that is taken over.
     let is_nested = || table::is_inside_ours(mounted.target());
     let held = (needs_connections() && !is_nested()).then(|| mounted.spare_connection()).flatten();
@@ -110,12 +110,12 @@ pub fn mounted(mounted: &Mounted, shown: Shown, options: &str) {
 }
 
 /// Reports that a mount has been given further options.
-pub fn remounted(mounted: &Mounted, options: &str) {
+pub(crate) fn remounted(mounted: &Mounted, options: &str) {
     report(&Message::Remounted { device: mounted.device(), options: options.to_owned() }, None);
 }
 
 /// Reports that a mount has ended.
-pub fn unmounted(mounted: &Mounted) {
+pub(crate) fn unmounted(mounted: &Mounted) {
     report(&Message::Unmounted { device: mounted.device() }, None);
 }
 

@@ -1,6 +1,6 @@
 //! Mounting: options, mount point checks, mount(2) and fusermount3, serving, unmounting and remounting.
 //!
-//! The daemon mounts through a [`MountSet`]. [`unmount`] and [`remount`] work on any Nexus mount on this machine, from
+//! The daemon mounts through a `MountSet`. [`unmount`] and [`remount`] work on any Nexus mount on this machine, from
 //! any process.
 
 mod attach;
@@ -25,15 +25,17 @@ pub(crate) use connection::{Connection, RunSpec, SavedConnection, SavedRun, Save
 pub(crate) use direct::can_mount_beneath;
 pub use error::MountError;
 pub use nexus_server::front_end::Unmount;
-pub use nexus_server::mountinfo::{self as table, ATTACHED_TYPE, BRANCH_TYPE, Entry, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
-pub use options::{MountOptions, OptionError};
-pub(crate) use point::probe_entry;
-pub(crate) use point::reserve;
-pub use point::{Liveness, MountPoint, detach_if_dead, prepare, probe, through_parent};
-pub use serve::{MountSpec, Mounted, serve, serve_remote_on};
-pub(crate) use serve::{adopt, adopt_remote, apply_options, serve_branch, serve_bucket, serve_remote};
-pub use set::{MountSet, VolumeMount};
-pub(crate) use set::{RunView, TaskView};
+pub use nexus_server::mountinfo as table;
+pub(crate) use nexus_server::mountinfo::Entry;
+pub use nexus_server::mountinfo::{ATTACHED_TYPE, BRANCH_TYPE, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
+pub use options::MountOptions;
+pub use point::{Liveness, detach_if_dead, probe, through_parent};
+pub(crate) use point::{MountPoint, prepare, probe_entry, reserve};
+pub use serve::serve_remote_on;
+pub(crate) use serve::{
+    MountSpec, Mounted, adopt, adopt_remote, apply_options, serve, serve_branch, serve_bucket, serve_remote,
+};
+pub(crate) use set::{MountSet, RunView, TaskView, VolumeMount};
 pub(crate) use writers::PlainMountProbe;
 
 /// Whether this process can call mount(2) and umount(2) directly.

@@ -150,7 +150,7 @@ impl MountOptions {
 
     /// Applies another list on top of these options. The last of conflicting options wins. A comma in a value is
     /// written `\,`.
-    pub fn merge(&mut self, list: &str) -> Result<(), OptionError> {
+    fn merge(&mut self, list: &str) -> Result<(), OptionError> {
         for option in split(list) {
             self.set(&option)?;
         }
@@ -336,7 +336,7 @@ impl MountOptions {
     }
 
     /// The disk-full policy: `base`, overridden by `backlog=` and `full=`, whose default follows `hard` or `soft`.
-    pub fn room_policy(&self, base: DiskFullPolicy) -> DiskFullPolicy {
+    pub(crate) fn room_policy(&self, base: DiskFullPolicy) -> DiskFullPolicy {
         let implied = self.hard.map(|is_hard| if is_hard { WhenFull::Wait } else { WhenFull::Refuse });
         DiskFullPolicy {
             backlog_bytes: self.backlog_bytes.or(base.backlog_bytes),
@@ -345,7 +345,7 @@ impl MountOptions {
     }
 
     /// How content is verified: `base`, overridden by `verify` and the options of the scrub.
-    pub fn verify_policy(&self, base: VerifyPolicy) -> VerifyPolicy {
+    pub(crate) fn verify_policy(&self, base: VerifyPolicy) -> VerifyPolicy {
         let mut policy = base;
         policy.verify_reads = self.verify.unwrap_or(base.verify_reads);
         policy.scrub = self.scrub.unwrap_or(base.scrub);
@@ -366,7 +366,7 @@ impl MountOptions {
     }
 
     /// Returns the name of an option that applies to the whole volume, and that is set here but not equally in `first`.
-    pub fn conflict_with(&self, first: &MountOptions) -> Option<&'static str> {
+    pub(crate) fn conflict_with(&self, first: &MountOptions) -> Option<&'static str> {
         fn differs<T: PartialEq>(wanted: Option<T>, used: Option<T>) -> bool {
             wanted.is_some() && wanted != used
         }
@@ -394,7 +394,7 @@ impl MountOptions {
     }
 
     /// Returns which changes are durable before they return.
-    pub fn sync_policy(&self) -> SyncPolicy {
+    pub(crate) fn sync_policy(&self) -> SyncPolicy {
         match (self.sync, self.dirsync) {
             (Some(true), _) => SyncPolicy::Metadata,
             (_, Some(true)) => SyncPolicy::Names,
@@ -403,17 +403,17 @@ impl MountOptions {
     }
 
     /// When reads update the access time.
-    pub fn atime_policy(&self) -> AtimePolicy {
+    pub(crate) fn atime_policy(&self) -> AtimePolicy {
         self.atime.unwrap_or_default()
     }
 
     /// Whether other users may use the mount.
-    pub fn lets_others_in(&self, as_root: bool) -> bool {
+    pub(crate) fn lets_others_in(&self, as_root: bool) -> bool {
         self.allow_other.unwrap_or(as_root)
     }
 
     /// The options that nested mounts (zones) inherit from this one.
-    pub fn within(&self) -> MountOptions {
+    pub(crate) fn within(&self) -> MountOptions {
         MountOptions {
             read_only: self.read_only,
             allow_other: self.allow_other,
@@ -435,7 +435,7 @@ impl MountOptions {
     }
 
     /// These options after a remount with `change`. Options that a remount cannot change keep their values.
-    pub fn remounted(&self, change: &MountOptions) -> MountOptions {
+    pub(crate) fn remounted(&self, change: &MountOptions) -> MountOptions {
         MountOptions {
             read_only: change.read_only.or(self.read_only),
             atime: change.atime.or(self.atime),
@@ -451,7 +451,7 @@ impl MountOptions {
     }
 
     /// The flags of mount(2): `base`, overridden by the options that were given.
-    pub fn flags(&self, base: MountFlags) -> MountFlags {
+    pub(super) fn flags(&self, base: MountFlags) -> MountFlags {
         let mut flags = base;
         for (named, flag) in [
             (self.read_only, MountFlags::RDONLY),

@@ -22,7 +22,7 @@ const MAX_DEAD_MOUNTS: usize = 16;
 
 /// A directory that is ready to be mounted on.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct MountPoint {
+pub(crate) struct MountPoint {
     /// The absolute path, with symbolic links resolved.
     pub target: PathBuf,
     /// Whether the directory was created.
@@ -41,7 +41,7 @@ pub enum Liveness {
 
 /// Prepares `target` for mounting: creates it if needed, and detaches dead Nexus mounts. Rejects files, live Nexus
 /// mounts, and non-empty directories unless `nonempty` is set.
-pub fn prepare(target: &Path, nonempty: bool) -> Result<MountPoint, MountError> {
+pub(crate) fn prepare(target: &Path, nonempty: bool) -> Result<MountPoint, MountError> {
     examine(locate(target, IfMissing::Create)?, nonempty, false)
 }
 

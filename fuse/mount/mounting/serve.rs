@@ -39,7 +39,7 @@ const MAX_THREADS: usize = 64;
 
 /// What to mount where.
 #[derive(Clone, Debug)]
-pub struct MountSpec {
+pub(crate) struct MountSpec {
     /// The volume's name, shown as the source in /proc/mounts.
     pub source: String,
     /// The mount point.
@@ -54,7 +54,7 @@ pub struct MountSpec {
 
 impl MountSpec {
     /// A plain mount of `source` on `target` with default options.
-    pub fn new(source: impl Into<String>, target: impl Into<PathBuf>) -> MountSpec {
+    pub(crate) fn new(source: impl Into<String>, target: impl Into<PathBuf>) -> MountSpec {
         MountSpec {
             source: source.into(),
             target: target.into(),
@@ -67,7 +67,7 @@ impl MountSpec {
 
 /// A mount that is being served. Dropping it unmounts lazily.
 #[derive(Debug)]
-pub struct Mounted {
+pub(crate) struct Mounted {
     source: String,
     target: PathBuf,
     device: (u32, u32),
@@ -98,18 +98,18 @@ impl Mounted {
     }
 
     /// The volume's name.
-    pub fn source(&self) -> &str {
+    pub(crate) fn source(&self) -> &str {
         &self.source
     }
 
     /// The mount point, absolute and without links.
-    pub fn target(&self) -> &Path {
+    pub(crate) fn target(&self) -> &Path {
         &self.target
     }
 
     /// Updates the mount point from `table`, because renaming a parent directory moves a mount. Only paths below `root`
     /// count. Returns whether it has moved.
-    pub fn follow(&mut self, table: &[Entry], root: &Path) -> bool {
+    pub(crate) fn follow(&mut self, table: &[Entry], root: &Path) -> bool {
         let is_it = |entry: &&Entry| entry.device == self.device && entry.is_ours() && entry.target.starts_with(root);
         let places = || table.iter().filter(is_it).map(|entry| &entry.target);
         let moved = places().next().filter(|_| !places().any(|target| *target == self.target));
@@ -124,7 +124,7 @@ impl Mounted {
     }
 
     /// The file for which `stat` reports this inode number.
-    pub fn node(&self, st_ino: u64) -> FileId {
+    pub(crate) fn node(&self, st_ino: u64) -> FileId {
         if let Some(file) = self.handler().and_then(|handler| crate::adapter::snapshot_file(&handler, st_ino)) {
             return file;
         }
@@ -175,33 +175,33 @@ impl Mounted {
     }
 
     /// The FUSE transport in use.
-    pub fn transport(&self) -> Transport {
+    pub(crate) fn transport(&self) -> Transport {
         self.session.transport()
     }
 
     /// Why io_uring is not in use, or `None` if it is.
-    pub fn why_not_ring(&self) -> Option<&str> {
+    pub(crate) fn why_not_ring(&self) -> Option<&str> {
         self.session.why_not_ring()
     }
 
     /// Whether it is still mounted and served.
-    pub fn is_served(&self) -> bool {
+    pub(crate) fn is_served(&self) -> bool {
         self.session.is_served()
     }
 
     /// Whether it is still mounted although its connection has ended, as after a forced unmount while in use.
-    pub fn is_dead(&self) -> bool {
+    pub(crate) fn is_dead(&self) -> bool {
         !self.is_served() && self.is_here()
     }
 
     /// Waits until the mount is gone, regardless of who unmounts it.
-    pub fn wait(&self) -> Result<(), MountError> {
+    pub(crate) fn wait(&self) -> Result<(), MountError> {
         let failed = |text: String| MountError::Session { target: self.target.clone(), error: io::Error::other(text) };
         self.session.wait().map_err(failed)
     }
 
     /// Unmounts it. Succeeds if it is already unmounted.
-    pub fn unmount(&self, how: Unmount) -> Result<(), MountError> {
+    pub(crate) fn unmount(&self, how: Unmount) -> Result<(), MountError> {
         if !self.is_here() {
             return Ok(());
         }
@@ -238,7 +238,7 @@ impl Drop for Mounted {
 
 /// Mounts the directory `root` of `fs` alone, without crossing into zones, and returns once the mount answers. The
 /// options of a plain mount become the settings of `fs`. A daemon mounts a volume through [`MountSet`](super::MountSet).
-pub fn serve(spec: MountSpec, fs: Arc<NexusFs>, root: FileId) -> Result<Mounted, MountError> {
+pub(crate) fn serve(spec: MountSpec, fs: Arc<NexusFs>, root: FileId) -> Result<Mounted, MountError> {
     if spec.coherence == Coherence::Sole {
         apply_options(&fs, &spec.options);
     }
@@ -263,7 +263,7 @@ pub(crate) fn serve_branch(
 pub(crate) fn apply_options(fs: &NexusFs, options: &MountOptions) {
     fs.set_atime_policy(options.atime_policy());
     fs.set_consistency(options.consistency.unwrap_or_default());
-    fs.set_no_majority_read_only(options.zone_read_only == Some(true));
+    fs.set_no_quorum_read_only(options.zone_read_only == Some(true));
     fs.set_sync_policy(options.sync_policy());
 }
 

@@ -29,7 +29,7 @@ use crate::restart::recovery::Shown;
 ///
 /// The first is a plain mount if zones and buckets can be mounted inside it. Every other mount serves them within its own
 /// connection, through a [`MountTable`].
-pub struct MountSet {
+pub(crate) struct MountSet {
     volume: Arc<NexusFs>,
     exports: Arc<Exports>,
     appends: Arc<AppendGate>,
@@ -39,7 +39,7 @@ pub struct MountSet {
 }
 
 /// One mount of a [`MountSet`].
-pub struct VolumeMount {
+pub(crate) struct VolumeMount {
     /// The FUSE connection.
     pub mounted: Arc<Mounted>,
     /// The mount's handle to the volume, which has its settings. Zones that are mounted inside it share that.
@@ -131,7 +131,7 @@ struct State {
 
 impl MountSet {
     /// An empty set.
-    pub fn new(volume: Arc<NexusFs>) -> MountSet {
+    pub(crate) fn new(volume: Arc<NexusFs>) -> MountSet {
         MountSet {
             exports: Exports::new(volume.clone(), None),
             volume,
@@ -166,12 +166,12 @@ impl MountSet {
     }
 
     /// The buckets that mounts with a mount table show.
-    pub fn attached(&self) -> &Arc<AttachedFileSystems> {
+    pub(crate) fn attached(&self) -> &Arc<AttachedFileSystems> {
         self.exports.attached()
     }
 
     /// All mounts, oldest first.
-    pub fn all(&self) -> Vec<Arc<VolumeMount>> {
+    pub(crate) fn all(&self) -> Vec<Arc<VolumeMount>> {
         self.state.lock().mounts.clone()
     }
 
@@ -191,7 +191,7 @@ impl MountSet {
 
     /// Whether programs use a zone or attached bucket through a mount table: they have files of it open, or it holds
     /// the root of a mount or session.
-    pub fn is_in_use(&self, index: ZoneIndex) -> bool {
+    pub(crate) fn is_in_use(&self, index: ZoneIndex) -> bool {
         let mounts = self.all();
         let handlers = self.handlers();
         self.exports.is_in_use(index, || {
@@ -236,13 +236,13 @@ impl MountSet {
     }
 
     /// The whole tree of the volume, with its zones and attached buckets.
-    pub fn tree(&self) -> MountTable {
+    fn tree(&self) -> MountTable {
         self.exports.tree()
     }
 
     /// Mounts the volume, or the directory that `subdir=` names. Returns once the mount answers. `spec.coherence` is
     /// ignored, and `options` is the text that `spec.options` was parsed from.
-    pub fn mount(&self, spec: MountSpec, options: &str) -> Result<Arc<VolumeMount>, MountError> {
+    pub(crate) fn mount(&self, spec: MountSpec, options: &str) -> Result<Arc<VolumeMount>, MountError> {
         self.mount_view(spec, options, None)
     }
 
@@ -437,7 +437,7 @@ impl MountSet {
     }
 
     /// Takes a mount that has ended out of the set. Returns how many remain.
-    pub fn remove(&self, mount: &Arc<VolumeMount>) -> usize {
+    pub(crate) fn remove(&self, mount: &Arc<VolumeMount>) -> usize {
         let mut state = self.state.lock();
         state.mounts.retain(|other| !Arc::ptr_eq(other, mount));
         mount.fs.remove_invalidation_sinks();
@@ -449,7 +449,7 @@ impl MountSet {
     }
 
     /// Makes one mount read-only or writable. The volume is read-only while all its mounts are.
-    pub fn set_read_only(&self, mount: &VolumeMount, read_only: bool) -> Result<(), MountError> {
+    pub(crate) fn set_read_only(&self, mount: &VolumeMount, read_only: bool) -> Result<(), MountError> {
         let mut state = self.state.lock();
         self.allow_changes(!read_only, mount.mounted.target())?;
         mount.fs.set_mount_read_only(read_only);
@@ -460,7 +460,7 @@ impl MountSet {
     /// Has the mounts with a mount table look a directory up again, because a zone or bucket was mounted on it or
     /// unmounted from it. This waits for the first mount's lock of the directory's parent, and so for any change in it.
     /// Clients drop their caches too.
-    pub fn invalidate_mount_point(&self, mount_point: FileId) {
+    pub(crate) fn invalidate_mount_point(&self, mount_point: FileId) {
         self.exports.invalidate_sessions();
         let Ok((dir, name)) = self.volume.parent_and_name(mount_point) else { return };
         let first = self.state.lock().first().filter(|first| first.has_mount_table).cloned();

@@ -17,7 +17,7 @@ pub(crate) struct PlainMountProbe {
 }
 
 impl PlainMountProbe {
-    pub fn new(set: &Arc<MountSet>) -> Arc<PlainMountProbe> {
+    pub(crate) fn new(set: &Arc<MountSet>) -> Arc<PlainMountProbe> {
         Arc::new(PlainMountProbe { set: Arc::downgrade(set), helper: Mutex::default() })
     }
 }

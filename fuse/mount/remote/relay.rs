@@ -22,13 +22,13 @@ use crate::daemon::restart::RestartRequest;
 use crate::daemon::run::Event;
 
 /// The line that asks for the daemon's [`Info`].
-pub const INFO_REQUEST: &[u8] = b"info\n";
+pub(super) const INFO_REQUEST: &[u8] = b"info\n";
 
 /// The line that asks for an empty line now, and for the daemon's result when it exits.
-pub const FAREWELL_REQUEST: &[u8] = b"farewell\n";
+pub(super) const FAREWELL_REQUEST: &[u8] = b"farewell\n";
 
 /// The line that asks the daemon to send its pending changes, and for the result.
-pub const SEND_REQUEST: &[u8] = b"send\n";
+pub(super) const SEND_REQUEST: &[u8] = b"send\n";
 
 /// How long a command may take to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,14 +39,14 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The answer to [`INFO_REQUEST`].
 #[derive(Serialize, Deserialize)]
-pub struct InfoReply {
+pub(crate) struct InfoReply {
     #[serde(flatten)]
     info: Info,
     pub warning: Option<String>,
 }
 
 /// What the socket answers with.
-pub struct Relay {
+pub(crate) struct Relay {
     /// The mount's session, which has the current token.
     pub fs: Weak<RemoteFs>,
     /// The handler of the mount, whose mapped pages the server knows nothing of.
@@ -59,7 +59,7 @@ pub struct Relay {
 
 impl Relay {
     /// Serves `listener` until the process exits, with a thread for each connection.
-    pub fn start(self, listener: UnixListener) -> io::Result<()> {
+    pub(super) fn start(self, listener: UnixListener) -> io::Result<()> {
         let relay = Arc::new(self);
         let accept_all = move || {
             for stream in listener.incoming() {

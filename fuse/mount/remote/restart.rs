@@ -130,7 +130,7 @@ pub(super) struct Adopted {
 
 impl Takeover {
     /// Gets in touch with the previous daemon.
-    pub fn begin(plan: Plan) -> io::Result<(Takeover, Adopted)> {
+    pub(super) fn begin(plan: Plan) -> io::Result<(Takeover, Adopted)> {
         let _ = rustix::thread::set_name(c"nexus-fuse");
         let parent = program::parent_socket()?;
         let offer: Offer = program::receive(&parent)?;
@@ -147,7 +147,7 @@ impl Takeover {
     }
 
     /// Returns the value, or reports the error and exits.
-    pub fn require<T>(&self, result: Result<T, impl Display>) -> T {
+    pub(super) fn require<T>(&self, result: Result<T, impl Display>) -> T {
         result.unwrap_or_else(|problem| {
             tracing::warn!("cannot take over: {problem}");
             let _ = send(&self.parent, &Outcome::Err(problem.to_string()));
@@ -156,7 +156,7 @@ impl Takeover {
     }
 
     /// Reports that the daemon is ready, waits for the confirmation, and serves the mount.
-    pub fn finish(self, mounted: &Mounted, warnings: Vec<String>) {
+    pub(super) fn finish(self, mounted: &Mounted, warnings: Vec<String>) {
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let ready = Outcome::Ok(Restarted { pid: std::process::id(), version, pause_ms: 0, warnings });
         self.require(send(&self.parent, &ready).and_then(|()| program::receive::<()>(&self.parent)));

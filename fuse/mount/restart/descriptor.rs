@@ -12,31 +12,31 @@ use serde::{Deserialize, Serialize};
 /// A descriptor that is serialised as its number. Deserialising takes ownership, so it must happen once per process.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(into = "RawFd", try_from = "RawFd")]
-pub struct Descriptor(pub Arc<OwnedFd>);
+pub(crate) struct Descriptor(pub Arc<OwnedFd>);
 
 impl Descriptor {
-    pub fn new(fd: impl Into<OwnedFd>) -> Descriptor {
+    pub(crate) fn new(fd: impl Into<OwnedFd>) -> Descriptor {
         Descriptor(Arc::new(fd.into()))
     }
 
     /// Puts a value into a file in memory.
-    pub fn store(value: &impl Serialize) -> io::Result<Descriptor> {
+    pub(crate) fn store(value: &impl Serialize) -> io::Result<Descriptor> {
         let file = File::from(rustix::fs::memfd_create("nexus-restart", rustix::fs::MemfdFlags::CLOEXEC)?);
         super::send(&file, value)?;
         Ok(Descriptor::new(file))
     }
 
     /// Reads what [`Descriptor::store`] has written.
-    pub fn load<T: DeserializeOwned>(&self) -> io::Result<T> {
+    pub(super) fn load<T: DeserializeOwned>(&self) -> io::Result<T> {
         Ok(serde_json::from_slice(&std::fs::read(format!("/proc/self/fd/{}", self.0.as_raw_fd()))?)?)
     }
 
     /// Keeps it open in the programs that this process executes.
-    pub fn make_inheritable(&self) -> io::Result<()> {
+    pub(super) fn make_inheritable(&self) -> io::Result<()> {
         Ok(fcntl_setfd(&self.0, FdFlags::empty())?)
     }
 
-    pub fn duplicate<T: From<OwnedFd>>(&self) -> io::Result<T> {
+    pub(crate) fn duplicate<T: From<OwnedFd>>(&self) -> io::Result<T> {
         self.0.try_clone().map(T::from)
     }
 }

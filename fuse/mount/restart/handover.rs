@@ -28,7 +28,7 @@ const FALLBACK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The instructions of the process. Only the binary that wrote them reads them.
 #[derive(Serialize, Deserialize)]
-pub struct Handover {
+pub(crate) struct Handover {
     pub new_program: RawPath,
     pub old_program: RawPath,
     pub arguments: Vec<OsString>,
@@ -43,7 +43,7 @@ pub struct Handover {
 
 /// The first message to the next daemon. It responds with an [`Outcome`], and serves nothing until it is confirmed.
 #[derive(Serialize, Deserialize)]
-pub struct Offer {
+pub(crate) struct Offer {
     pub version: u32,
     pub state: RawFd,
     /// The default binary of its own restart.
@@ -54,7 +54,7 @@ pub struct Offer {
 
 impl Offer {
     /// Reads the previous daemon's state.
-    pub fn load_state<T: DeserializeOwned>(&self) -> CodedResult<T> {
+    pub(crate) fn load_state<T: DeserializeOwned>(&self) -> CodedResult<T> {
         super::program::check_version(self.version)?;
         Ok(Descriptor::try_from(self.state)?.load()?)
     }
@@ -63,7 +63,7 @@ impl Offer {
 impl Handover {
     /// Replaces this process, with the environment of `daemon`. Returns only if that fails. If `must_exit`, which is
     /// asked once no further signal can arrive, the next daemon gets SIGTERM.
-    pub fn exec(self, daemon: &Command, must_exit: impl FnOnce() -> bool) -> io::Result<()> {
+    pub(crate) fn exec(self, daemon: &Command, must_exit: impl FnOnce() -> bool) -> io::Result<()> {
         // A blocked signal stays pending across execve(2).
         supervisor::forwarded_signals().thread_block()?;
         if must_exit() {

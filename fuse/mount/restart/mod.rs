@@ -1,11 +1,11 @@
 //! The processes that replace a daemon: at `nexus-fuse restart`, and after a crash. `docs/internals/restart.md` has the
 //! protocol, and `daemon/handover/` saves and restores the state.
 
-pub mod descriptor;
+pub(crate) mod descriptor;
 pub mod handover;
 pub mod program;
-pub mod recovery;
-pub mod supervisor;
+pub(crate) mod recovery;
+pub(crate) mod supervisor;
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -13,11 +13,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The exit status of a daemon that has failed and left its mounts behind (EX_SOFTWARE in sysexits(3)).
-pub const FAILED_STATUS: i32 = 70;
+pub(crate) const FAILED_STATUS: i32 = 70;
 
 /// The version of all that one daemon passes to the next: state, messages, arguments and the mount helper's protocol.
 /// A release must accept the version of the release before it.
-pub const VERSION: u32 = 2;
+const VERSION: u32 = 2;
 /// The major and minor number of the oldest release that can hand over to this one. [`VERSION`] does not tell, because
 /// a new field needs no new version.
 const OLDEST_RELEASE: (u32, u32) = (0, 5);
@@ -39,12 +39,12 @@ pub struct Restarted {
 pub type Outcome = Result<Restarted, String>;
 
 /// A time that processes can compare.
-pub fn now() -> Duration {
+pub(crate) fn now() -> Duration {
     rustix::time::clock_gettime(rustix::time::ClockId::Boottime).try_into().unwrap_or_default()
 }
 
 /// Writes one line of JSON.
-pub fn send(mut to: impl Write, message: &impl Serialize) -> io::Result<()> {
+pub(crate) fn send(mut to: impl Write, message: &impl Serialize) -> io::Result<()> {
     let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');
     to.write_all(&line)

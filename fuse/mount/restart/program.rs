@@ -27,7 +27,7 @@ pub const PROBE_FLAG: &str = "--can-take-over";
 /// The first argument of the next daemon.
 pub const TAKE_OVER_FLAG: &str = "--take-over";
 /// The running binary, even if its file has been replaced.
-pub const RUNNING: &str = "/proc/self/exe";
+pub(crate) const RUNNING: &str = "/proc/self/exe";
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
 /// Where upgrades of this program appear. It is not set in other programs that embed the daemon.
@@ -41,16 +41,16 @@ pub fn remember() {
     }
 }
 
-pub fn set_installed(path: PathBuf) {
+pub(crate) fn set_installed(path: PathBuf) {
     *INSTALLED.lock() = Some(path);
 }
 
-pub fn installed() -> CodedResult<PathBuf> {
+pub(crate) fn installed() -> CodedResult<PathBuf> {
     INSTALLED.lock().clone().ok_or_else(|| error!(Unsupported, "the daemon is part of another program"))
 }
 
 /// Checks that `path` can be trusted as much as the running binary, and that it can take over with `arguments`.
-pub fn check(path: &Path, arguments: &[OsString], timeout: Duration) -> CodedResult<()> {
+pub(crate) fn check(path: &Path, arguments: &[OsString], timeout: Duration) -> CodedResult<()> {
     let check = || -> CodedResult<()> {
         let real = path.canonicalize()?;
         if table::containing(&real)?.is_some_and(|mount| mount.is_ours() || mount.is_remote()) {
@@ -66,13 +66,13 @@ pub fn check(path: &Path, arguments: &[OsString], timeout: Duration) -> CodedRes
 }
 
 /// A child with a socket as its standard input. Dropping it kills its process group, unless it was confirmed.
-pub struct Candidate {
+pub(crate) struct Candidate {
     child: Option<Child>,
     socket: UnixStream,
 }
 
 impl Candidate {
-    pub fn start(command: &mut Command) -> CodedResult<Candidate> {
+    pub(super) fn start(command: &mut Command) -> CodedResult<Candidate> {
         let (socket, theirs) = UnixStream::pair()?;
         let spawned = command.arg0("nexus-fuse").process_group(0).stdin(OwnedFd::from(theirs)).spawn();
         // Closes this process's copy of the child's end.
@@ -81,7 +81,7 @@ impl Candidate {
     }
 
     /// Sends a message, and waits for the result.
-    pub fn ask<T: DeserializeOwned>(&self, message: &impl Serialize, timeout: Duration) -> CodedResult<T> {
+    pub(super) fn ask<T: DeserializeOwned>(&self, message: &impl Serialize, timeout: Duration) -> CodedResult<T> {
         let sent = self.socket.set_read_timeout(Some(timeout)).and_then(|()| super::send(&self.socket, message));
         // Every release sends its error as text.
         let response: Result<T, String> =
@@ -94,7 +94,7 @@ impl Candidate {
     }
 
     /// Tells the child to go ahead, and returns its process id.
-    pub fn confirm(mut self) -> CodedResult<u32> {
+    pub(super) fn confirm(mut self) -> CodedResult<u32> {
         let child = super::send(&self.socket, &()).ok().and_then(|()| self.child.take());
         child.map(|child| child.id()).ok_or_else(|| error!(CommandFailed, "it exited before it served a request"))
     }
@@ -110,20 +110,20 @@ impl Drop for Candidate {
 }
 
 /// Takes the socket of a [`Candidate`] away from this process's standard input.
-pub fn parent_socket() -> io::Result<UnixStream> {
+pub(crate) fn parent_socket() -> io::Result<UnixStream> {
     let socket = rustix::stdio::stdin().try_clone_to_owned()?;
     rustix::stdio::dup2_stdin(std::fs::File::open("/dev/null")?)?;
     Ok(socket.into())
 }
 
 /// Reads one line of JSON, after which the sender must wait for a response.
-pub fn receive<T: DeserializeOwned>(socket: &UnixStream) -> io::Result<T> {
+pub(crate) fn receive<T: DeserializeOwned>(socket: &UnixStream) -> io::Result<T> {
     let mut line = Vec::new();
     BufReader::new(socket.take(MAX_MESSAGE_BYTES)).read_until(b'\n', &mut line)?;
     Ok(serde_json::from_slice(&line)?)
 }
 
-/// Responds to [`check`]. `parsed` says whether the arguments are valid.
+/// Responds to `check`. `parsed` says whether the arguments are valid.
 pub fn answer_probe(parsed: CodedResult<()>) -> io::Result<()> {
     let socket = parent_socket()?;
     // The daemon has made the socket, whereas this process's parent may be a script.

@@ -16,17 +16,17 @@ use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 /// The exit status of a daemon that has written the process id of its successor to its supervisor's pipe.
-pub const REPLACED: i32 = 75;
+pub(super) const REPLACED: i32 = 75;
 /// The environment variable with the path of that pipe.
 const PIPE_VARIABLE: &str = "_NEXUS_SUPERVISOR";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The signals that are passed on. A daemon blocks them before it turns into a supervisor.
-pub fn forwarded_signals() -> SigSet {
+pub(super) fn forwarded_signals() -> SigSet {
     [signal::SIGTERM, signal::SIGINT, signal::SIGHUP].into_iter().collect()
 }
 
-pub struct Supervisor {
+pub(crate) struct Supervisor {
     signals: Signals,
     pipe: (PipeReader, PipeWriter),
     /// The pipe of this process's own supervisor.
@@ -37,7 +37,7 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    pub fn new() -> io::Result<Supervisor> {
+    pub(crate) fn new() -> io::Result<Supervisor> {
         let signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGCHLD])?;
         forwarded_signals().thread_unblock()?;
         rustix::thread::set_name(c"nexus-fuse")?;
@@ -50,25 +50,25 @@ impl Supervisor {
     }
 
     /// Tells a daemon who will supervise it.
-    pub fn introduce(&self, daemon: &mut Command) {
+    pub(crate) fn introduce(&self, daemon: &mut Command) {
         let own = || format!("/proc/{}/fd/{}", std::process::id(), self.pipe.1.as_raw_fd());
         daemon.env(PIPE_VARIABLE, self.parent.clone().unwrap_or_else(own));
     }
 
     /// Leaves `daemon` to this process's own supervisor, if it has one. It must then exit with [`REPLACED`].
-    pub fn pass_to_parent(&mut self, daemon: u32) -> bool {
+    pub(super) fn pass_to_parent(&mut self, daemon: u32) -> bool {
         self.signals.pending().for_each(|signal| self.forward(signal, daemon));
         self.parent.as_ref().is_some_and(|pipe| std::fs::write(pipe, daemon.to_ne_bytes()).is_ok())
     }
 
     /// The binary of the latest daemon, even if its file has been replaced.
-    pub fn program(&self) -> PathBuf {
+    pub(crate) fn program(&self) -> PathBuf {
         let path = self.program.as_ref().map(|file| format!("/proc/self/fd/{}", file.as_raw_fd()));
         path.as_deref().unwrap_or(super::program::RUNNING).into()
     }
 
     /// Waits until `daemon`, or the last of its successors, has exited.
-    pub fn wait(&mut self, mut daemon: u32) -> io::Result<ExitStatus> {
+    pub(crate) fn wait(&mut self, mut daemon: u32) -> io::Result<ExitStatus> {
         loop {
             // Helpers that outlive their daemon become children too.
             let reaped = std::iter::from_fn(|| rustix::process::wait(WaitOptions::NOHANG).ok().flatten());
@@ -91,7 +91,7 @@ impl Supervisor {
     }
 
     /// Waits for `delay` while there is no daemon. Returns `false` once this process has been told to stop.
-    pub fn sleep(&mut self, delay: Duration) -> bool {
+    pub(crate) fn sleep(&mut self, delay: Duration) -> bool {
         let end = Instant::now() + delay;
         while !self.is_stopping && Instant::now() < end {
             std::thread::sleep(POLL_INTERVAL);
@@ -111,6 +111,6 @@ impl Supervisor {
 }
 
 /// The status as a shell reports it.
-pub fn exit_code(status: ExitStatus) -> ExitCode {
+pub(crate) fn exit_code(status: ExitStatus) -> ExitCode {
     ExitCode::from(status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1) as u8)
 }

@@ -37,14 +37,14 @@ pub(super) struct Idleness {
 }
 
 impl Idleness {
-    pub fn note_request(&self) {
+    pub(super) fn note_request(&self) {
         if !self.was_used.load(Ordering::Relaxed) {
             self.was_used.store(true, Ordering::Relaxed);
         }
     }
 
     /// Releases a worker's slot and returns `true` if the connection is parked.
-    pub fn leave_if_parked(&self, pool: &WorkerPool) -> bool {
+    pub(super) fn leave_if_parked(&self, pool: &WorkerPool) -> bool {
         if !self.is_parked.load(Ordering::SeqCst) {
             return false;
         }

@@ -1,7 +1,7 @@
 //! The classic transport: worker threads read requests from `/dev/fuse` and write replies to it.
 
 mod idle;
-pub mod pause;
+pub(crate) mod pause;
 mod retention;
 
 use std::io::{self, IoSlice};
@@ -37,7 +37,7 @@ const HEADER_BYTES: usize = 4096;
 const FORGET_BATCH_DELAY: Duration = Duration::from_millis(2);
 
 /// Serves a connection through `/dev/fuse` with a worker pool that grows while all workers are blocked.
-pub struct DeviceQueue {
+pub(crate) struct DeviceQueue {
     shared: Arc<Shared>,
     pool: WorkerPool,
     beside_rings: bool,
@@ -66,12 +66,12 @@ impl Queue for DeviceQueue {
 
 impl DeviceQueue {
     /// Starts `threads` workers in a pool that grows to `max_threads`. With 0, it has workers only while it is in use.
-    pub fn start(shared: &Arc<Shared>, threads: usize, max_threads: usize) -> io::Result<()> {
+    pub(crate) fn start(shared: &Arc<Shared>, threads: usize, max_threads: usize) -> io::Result<()> {
         DeviceQueue::launch(shared, threads, max_threads, false)
     }
 
     /// Starts serving the requests that io_uring does not carry.
-    pub fn start_beside_rings(shared: &Arc<Shared>, max_threads: usize) -> io::Result<()> {
+    pub(crate) fn start_beside_rings(shared: &Arc<Shared>, max_threads: usize) -> io::Result<()> {
         DeviceQueue::launch(shared, 1, max_threads, true)
     }
 
@@ -209,7 +209,7 @@ fn read_message(device: impl AsFd, input: &mut [u8]) -> io::Result<Message> {
 }
 
 /// Reads the first message of a connection. Returns `None` if the connection ends before that.
-pub fn read_first(device: impl AsFd) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn read_first(device: impl AsFd) -> io::Result<Option<Vec<u8>>> {
     let mut input = vec![0; crate::abi::MIN_READ_BUFFER];
     loop {
         match read_message(&device, &mut input)? {
@@ -224,7 +224,7 @@ pub fn read_first(device: impl AsFd) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Writes a reply. If `unique` is 0 it writes a notification, and `error` is the notification code.
-pub fn write_reply(device: impl AsFd, unique: u64, error: i32, body: &[u8]) -> io::Result<()> {
+pub(crate) fn write_reply(device: impl AsFd, unique: u64, error: i32, body: &[u8]) -> io::Result<()> {
     let mut head = [0; OUT_HEADER];
     Writer::new(&mut head).u32((OUT_HEADER + body.len()) as u32).u32(error as u32).u64(unique);
     loop {

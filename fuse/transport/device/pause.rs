@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// What a worker is doing.
 #[derive(Clone, Copy)]
-pub enum Phase {
+pub(crate) enum Phase {
     Busy,
     Reading(Pid),
     /// Reading, and a signal has been sent.
@@ -34,7 +34,7 @@ impl Phase {
 
 /// Whether a connection is paused, and the state of its workers.
 #[derive(Default)]
-pub struct Pause {
+pub(crate) struct Pause {
     is_paused: AtomicBool,
     workers: Mutex<Vec<Weak<Mutex<Phase>>>>,
     resumed: Condvar,
@@ -45,7 +45,7 @@ pub struct Pause {
 
 impl Pause {
     /// Registers a worker until the result is dropped.
-    pub fn add_worker(&self) -> Arc<Mutex<Phase>> {
+    pub(super) fn add_worker(&self) -> Arc<Mutex<Phase>> {
         let (phase, mut workers) = (Arc::new(Mutex::new(Phase::Busy)), self.workers.lock());
         workers.retain(|worker| worker.strong_count() > 0);
         workers.push(Arc::downgrade(&phase));
@@ -53,7 +53,7 @@ impl Pause {
     }
 
     /// Waits while the connection is paused, and then calls `read`, which a pause interrupts.
-    pub fn read<T>(&self, phase: &Mutex<Phase>, read: impl FnOnce() -> T) -> T {
+    pub(super) fn read<T>(&self, phase: &Mutex<Phase>, read: impl FnOnce() -> T) -> T {
         thread_local!(static THREAD: Pid = gettid());
         if self.is_paused() {
             let mut workers = self.workers.lock();
@@ -75,14 +75,14 @@ impl Pause {
         self.is_paused.load(Ordering::SeqCst)
     }
 
-    pub fn set_paused(&self, is_paused: bool) {
+    pub(crate) fn set_paused(&self, is_paused: bool) {
         let _workers = self.workers.lock();
         self.is_paused.store(is_paused, Ordering::SeqCst);
         self.resumed.notify_all();
     }
 
     /// Waits until all workers have stopped. Returns `false` at the deadline.
-    pub fn drain(&self, deadline: Instant) -> bool {
+    pub(crate) fn drain(&self, deadline: Instant) -> bool {
         loop {
             let is_drained = self.interrupt_readers();
             if is_drained || Instant::now() >= deadline {
@@ -93,7 +93,7 @@ impl Pause {
     }
 
     /// Ends the reads that workers are blocked in. Returns whether all workers have stopped.
-    pub fn interrupt_readers(&self) -> bool {
+    pub(super) fn interrupt_readers(&self) -> bool {
         let mut have_stopped = true;
         for worker in self.workers.lock().iter().filter_map(Weak::upgrade) {
             let mut phase = worker.lock();
@@ -103,22 +103,22 @@ impl Pause {
         have_stopped
     }
 
-    pub fn has_postponed(&self) -> bool {
+    pub(super) fn has_postponed(&self) -> bool {
         self.has_postponed.load(Ordering::SeqCst)
     }
 
-    pub fn postpone(&self, message: Vec<u8>) {
+    pub(crate) fn postpone(&self, message: Vec<u8>) {
         let mut postponed = self.postponed.lock();
         postponed.push(message);
         self.has_postponed.store(true, Ordering::SeqCst);
     }
 
-    pub fn postponed(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn postponed(&self) -> Vec<Vec<u8>> {
         self.postponed.lock().clone()
     }
 
     /// Moves a postponed request into `buffer`, and returns its length.
-    pub fn take_postponed(&self, buffer: &mut [u8]) -> Option<usize> {
+    pub(super) fn take_postponed(&self, buffer: &mut [u8]) -> Option<usize> {
         let mut postponed = self.has_postponed().then(|| self.postponed.lock())?;
         let message = postponed.pop()?;
         self.has_postponed.store(!postponed.is_empty(), Ordering::SeqCst);

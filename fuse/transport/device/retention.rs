@@ -24,7 +24,7 @@ pub(super) struct Retention {
 
 impl Retention {
     /// Returns `None` if the worker has to release its memory at once.
-    pub fn begin(phase: &Arc<Mutex<Phase>>) -> Option<Arc<Retention>> {
+    pub(super) fn begin(phase: &Arc<Mutex<Phase>>) -> Option<Arc<Retention>> {
         let mut retained = RETAINED.lock();
         if retained.len() >= MAX_BUFFERS {
             return None;
@@ -37,11 +37,11 @@ impl Retention {
         Some(retention)
     }
 
-    pub fn renew(&self) {
+    pub(super) fn renew(&self) {
         *self.last_use.lock() = Instant::now();
     }
 
-    pub fn has_expired(&self) -> bool {
+    pub(super) fn has_expired(&self) -> bool {
         self.last_use.lock().elapsed() >= IDLE
     }
 }

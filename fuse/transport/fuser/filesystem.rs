@@ -29,7 +29,7 @@ use crate::protocol::request::{Forget, Header};
 use crate::session::SessionError;
 
 /// The file system that fuser calls. Its methods queue the request and return without waiting for the handler.
-pub struct Bridge {
+pub(crate) struct Bridge {
     queue: Arc<JobQueue>,
     settings: Settings,
     handshake: Sender<Result<Negotiated, SessionError>>,
@@ -37,7 +37,11 @@ pub struct Bridge {
 
 impl Bridge {
     /// Creates a bridge that sends the outcome of INIT to `handshake`.
-    pub fn new(queue: Arc<JobQueue>, settings: Settings, handshake: Sender<Result<Negotiated, SessionError>>) -> Self {
+    pub(super) fn new(
+        queue: Arc<JobQueue>,
+        settings: Settings,
+        handshake: Sender<Result<Negotiated, SessionError>>,
+    ) -> Self {
         Bridge { queue, settings, handshake }
     }
 

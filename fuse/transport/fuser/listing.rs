@@ -17,7 +17,7 @@ use crate::protocol::operation::Bulk;
 use crate::protocol::request::Header;
 
 /// Serves READDIR.
-pub fn readdir(handler: &dyn Handler, header: &Header, handle: u64, offset: u64, mut reply: ReplyDirectory) {
+pub(super) fn readdir(handler: &dyn Handler, header: &Header, handle: u64, offset: u64, mut reply: ReplyDirectory) {
     let mut buffer = vec![0; reply.remaining_capacity()];
     let bulk = Bulk::Readdir { handle, offset, size: buffer.len() as u32 };
     match list(handler, header, bulk, &mut buffer) {
@@ -34,7 +34,13 @@ pub fn readdir(handler: &dyn Handler, header: &Header, handle: u64, offset: u64,
 }
 
 /// Serves READDIRPLUS.
-pub fn readdirplus(handler: &dyn Handler, header: &Header, handle: u64, offset: u64, mut reply: ReplyDirectoryPlus) {
+pub(super) fn readdirplus(
+    handler: &dyn Handler,
+    header: &Header,
+    handle: u64,
+    offset: u64,
+    mut reply: ReplyDirectoryPlus,
+) {
     let mut buffer = vec![0; reply.remaining_capacity()];
     let bulk = Bulk::Readdirplus { handle, offset, size: buffer.len() as u32 };
     match list(handler, header, bulk, &mut buffer) {

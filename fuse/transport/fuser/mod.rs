@@ -33,7 +33,7 @@ use crate::session::SessionError;
 
 /// Performs the handshake on `device` and serves the connection until it ends. The worker pool starts with
 /// `threads` threads and normally has at most `max_threads`.
-pub fn start(
+pub(crate) fn start(
     device: &OwnedFd,
     handler: &Arc<dyn Handler>,
     settings: &Settings,

@@ -33,7 +33,7 @@ struct State {
 }
 
 /// A FIFO queue of requests, with the workers that serve it.
-pub struct JobQueue {
+pub(crate) struct JobQueue {
     handler: Arc<dyn Handler>,
     thread_group: Arc<ThreadGroup>,
     pool: WorkerPool,
@@ -54,7 +54,7 @@ impl Queue for JobQueue {
 
 impl JobQueue {
     /// Creates a queue that has no workers yet.
-    pub fn new(handler: Arc<dyn Handler>, thread_group: Arc<ThreadGroup>, max_threads: usize) -> Arc<JobQueue> {
+    pub(super) fn new(handler: Arc<dyn Handler>, thread_group: Arc<ThreadGroup>, max_threads: usize) -> Arc<JobQueue> {
         Arc::new(JobQueue {
             handler,
             thread_group,
@@ -66,17 +66,17 @@ impl JobQueue {
     }
 
     /// Starts the permanent workers.
-    pub fn start(self: &Arc<Self>, threads: usize) -> io::Result<()> {
+    pub(super) fn start(self: &Arc<Self>, threads: usize) -> io::Result<()> {
         (0..threads.max(1)).try_for_each(|_| self.spawn_worker(false))
     }
 
     /// The handler that the workers call.
-    pub fn handler(&self) -> &dyn Handler {
+    pub(super) fn handler(&self) -> &dyn Handler {
         &*self.handler
     }
 
     /// Queues the request `unique`, whose closure holds `bytes` of names and data.
-    pub fn push(&self, unique: u64, bytes: usize, run: impl FnOnce(&dyn Handler) + Send + 'static) {
+    pub(super) fn push(&self, unique: u64, bytes: usize, run: impl FnOnce(&dyn Handler) + Send + 'static) {
         let mut state = self.state.lock();
         while state.queued_bytes >= MAX_QUEUED_BYTES {
             self.popped.wait(&mut state);
@@ -88,12 +88,12 @@ impl JobQueue {
     }
 
     /// Whether the request `unique` is still waiting for a worker.
-    pub fn contains(&self, unique: u64) -> bool {
+    pub(super) fn contains(&self, unique: u64) -> bool {
         self.state.lock().jobs.iter().any(|job| job.unique == unique)
     }
 
     /// Makes the workers exit once they have drained the queue.
-    pub fn close(&self) {
+    pub(super) fn close(&self) {
         self.state.lock().is_closed = true;
         self.pushed.notify_all();
     }

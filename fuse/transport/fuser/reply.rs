@@ -15,10 +15,10 @@ use crate::protocol::reader::Reader;
 use crate::protocol::reply::{Opened, Reply};
 
 /// Node ids are never reused, so they need no generation.
-pub const GENERATION: Generation = Generation(0);
+pub(super) const GENERATION: Generation = Generation(0);
 
 /// One of fuser's reply objects.
-pub trait SendReply: Send + 'static {
+pub(crate) trait SendReply: Send + 'static {
     /// Sends `reply`, or EIO if it is the wrong kind of reply for the request.
     fn send(self, reply: Reply);
 }
@@ -186,7 +186,7 @@ fn lock_type(kind: u32) -> LockType {
 }
 
 /// Converts an error number.
-pub fn errno(errno: Errno) -> fuser::Errno {
+pub(super) fn errno(errno: Errno) -> fuser::Errno {
     fuser::Errno::from_i32(errno.number())
 }
 
@@ -199,7 +199,7 @@ fn open_flags(opened: Opened) -> FopenFlags {
 ///
 /// fuser sends `ino` as the node id too, so it must hold the node id. If the real inode number differs, the attributes
 /// expire at once, and `stat` gets the real number from GETATTR.
-pub fn entry_attr(entry: &Entry) -> (fuser::FileAttr, Duration) {
+pub(super) fn entry_attr(entry: &Entry) -> (fuser::FileAttr, Duration) {
     let ttl = if entry.node == entry.attr.ino { entry.ttl } else { Duration::ZERO };
     (file_attr(&Attr { ino: entry.node, ..entry.attr }), ttl)
 }
@@ -225,7 +225,7 @@ fn file_attr(attr: &Attr) -> fuser::FileAttr {
 }
 
 /// The file type in an `st_mode`. A negative entry has none, and Linux ignores it there.
-pub fn file_type(mode: u32) -> FileType {
+pub(super) fn file_type(mode: u32) -> FileType {
     match mode & libc::S_IFMT {
         libc::S_IFDIR => FileType::Directory,
         libc::S_IFLNK => FileType::Symlink,
@@ -245,7 +245,7 @@ fn system_time(time: Time) -> SystemTime {
 }
 
 /// Converts a timestamp from a request.
-pub fn timestamp(time: SystemTime) -> Time {
+pub(super) fn timestamp(time: SystemTime) -> Time {
     let nanos = match time.duration_since(UNIX_EPOCH) {
         Ok(after) => after.as_nanos() as i128,
         Err(before) => -(before.duration().as_nanos() as i128),

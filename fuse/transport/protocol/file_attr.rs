@@ -12,7 +12,7 @@ const COMPAT: u32 = 1;
 /// `FUSE_IOCTL_32BIT`: `long` has 32 bits.
 const NARROW: u32 = 1 << 3;
 /// Size of `fuse_ioctl_out` in bytes.
-pub const IOCTL_OUT_BYTES: usize = 16;
+pub(crate) const IOCTL_OUT_BYTES: usize = 16;
 /// `struct fsxattr`.
 type FsXattr = [u32; 7];
 /// `FS_XFLAG_HASATTR`, which cannot be set.
@@ -84,7 +84,7 @@ fn ioctl_reply(data: &[u8]) -> Reply {
 }
 
 /// Parses an IOCTL request.
-pub fn parse_ioctl<'a>(mut op: Reader<'_>, payload: &[u8]) -> Result<Operation<'a>, ParseError> {
+pub(super) fn parse_ioctl<'a>(mut op: Reader<'_>, payload: &[u8]) -> Result<Operation<'a>, ParseError> {
     op.skip(8)?;
     let (flags, command) = (op.u32()?, op.u32()?);
     ioctl_operation(flags, command, payload)
@@ -94,7 +94,7 @@ pub fn parse_ioctl<'a>(mut op: Reader<'_>, payload: &[u8]) -> Result<Operation<'
 ///
 /// Linux checks ownership and `CAP_LINUX_IMMUTABLE` only for the command numbers of its own word size. It forwards
 /// the others unchecked, so those must not count as requests for attributes.
-pub fn ioctl_operation<'a>(flags: u32, command: u32, payload: &[u8]) -> Result<Operation<'a>, ParseError> {
+pub(crate) fn ioctl_operation<'a>(flags: u32, command: u32, payload: &[u8]) -> Result<Operation<'a>, ParseError> {
     let (get_flags, set_flags) = match flags & NARROW {
         0 => (opcode::read::<u64>(b'f', 1), opcode::write::<u64>(b'f', 2)),
         _ => (opcode::read::<u32>(b'f', 1), opcode::write::<u32>(b'f', 2)),

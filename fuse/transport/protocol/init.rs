@@ -106,12 +106,12 @@ impl Negotiated {
 
     /// The most bytes of names and data in one request or reply, computed as Linux does for ring buffers. It covers
     /// `max_read` whatever was negotiated, because that was fixed at mount time, before the handshake.
-    pub fn payload(&self) -> usize {
+    pub(crate) fn payload(&self) -> usize {
         (self.buffer_bytes as usize).max(abi::MIN_READ_BUFFER)
     }
 
     /// The number of background requests at which Linux considers the connection congested.
-    pub fn congestion_threshold(&self) -> u16 {
+    pub(crate) fn congestion_threshold(&self) -> u16 {
         self.max_background.min(CONGESTION_THRESHOLD)
     }
 

@@ -76,7 +76,7 @@ impl<'a> Listing<'a> {
 
 /// Decodes what a [`Listing`] wrote. `plus` selects the READDIRPLUS format; otherwise every [`Entry`] is the default.
 /// The entries' modes hold only the file type.
-pub fn decode(bytes: &[u8], plus: bool) -> Result<Vec<(ListingEntry<'_>, Entry)>, ParseError> {
+pub(crate) fn decode(bytes: &[u8], plus: bool) -> Result<Vec<(ListingEntry<'_>, Entry)>, ParseError> {
     let (mut read, mut entries) = (Reader::new(bytes), Vec::new());
     while !read.rest().is_empty() {
         let node = if plus { Entry::parse(&mut read)? } else { Entry::default() };

@@ -1,14 +1,14 @@
 //! The FUSE wire format: parses requests and encodes replies. Does no I/O.
 
 pub mod abi;
-pub mod attr;
-pub mod file_attr;
-pub mod init;
-pub mod listing;
-pub mod operation;
-pub mod reader;
-pub mod reply;
-pub mod request;
+pub(crate) mod attr;
+pub(crate) mod file_attr;
+pub(crate) mod init;
+pub(crate) mod listing;
+pub(crate) mod operation;
+pub(crate) mod reader;
+pub(crate) mod reply;
+pub(crate) mod request;
 #[cfg(test)]
-pub mod tests;
-pub mod writer;
+pub(crate) mod tests;
+pub(crate) mod writer;

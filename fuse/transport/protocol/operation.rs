@@ -271,7 +271,7 @@ pub enum Bulk {
 
 impl Bulk {
     /// Parses `request`. Returns `None` if it is not a bulk request.
-    pub fn parse(request: &Request<'_>) -> Result<Option<Bulk>, ParseError> {
+    pub(crate) fn parse(request: &Request<'_>) -> Result<Option<Bulk>, ParseError> {
         let make: fn(u64, u64, u32) -> Bulk = match request.header.opcode {
             opcode::READ => |handle, offset, size| Bulk::Read { handle, offset, size },
             opcode::READDIR => |handle, offset, size| Bulk::Readdir { handle, offset, size },
@@ -292,7 +292,7 @@ impl Bulk {
 
 impl<'a> Operation<'a> {
     /// Parses the arguments of `request`.
-    pub fn parse(request: &Request<'a>) -> Result<Operation<'a>, ParseError> {
+    pub(crate) fn parse(request: &Request<'a>) -> Result<Operation<'a>, ParseError> {
         let mut op = Reader::new(request.operation);
         let mut names = Reader::new(request.payload);
         let parsed = match request.header.opcode {

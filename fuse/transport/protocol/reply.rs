@@ -76,14 +76,14 @@ pub struct Encoded {
 
 impl Encoded {
     /// An error reply.
-    pub fn failed(errno: Errno) -> Encoded {
+    pub(crate) fn failed(errno: Errno) -> Encoded {
         Encoded { error: -errno.number(), len: 0 }
     }
 }
 
 impl Reply {
     /// Encodes the reply's body into `buffer`. Returns `None` if there is nothing to send.
-    pub fn encode(&self, buffer: &mut [u8]) -> Option<Encoded> {
+    pub(crate) fn encode(&self, buffer: &mut [u8]) -> Option<Encoded> {
         let mut out = Writer::new(buffer);
         match self {
             Reply::Error(errno) => return Some(Encoded::failed(*errno)),

@@ -197,7 +197,7 @@ impl<'a> Request<'a> {
 
     /// The supplementary groups sent with the request. When creating a file, Linux sends the parent directory's group
     /// if the caller belongs to it.
-    pub fn groups(&self) -> Result<Option<Groups<'a>>, ParseError> {
+    pub(super) fn groups(&self) -> Result<Option<Groups<'a>>, ParseError> {
         let mut read = Reader::new(self.extensions);
         while !read.rest().is_empty() {
             let bad = |_| ParseError::Extension;
@@ -221,7 +221,8 @@ pub struct Groups<'a>(&'a [u8]);
 
 impl Groups<'_> {
     /// Whether `gid` is among them.
-    pub fn contains(&self, gid: u32) -> bool {
+    #[cfg(test)]
+    pub(super) fn contains(&self, gid: u32) -> bool {
         self.0.as_chunks().0.contains(&gid.to_ne_bytes())
     }
 }

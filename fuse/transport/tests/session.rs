@@ -1,6 +1,7 @@
 //! Tests sessions on real mounts, over each transport that the machine supports.
 //!
 //! They need root and `/dev/fuse`.
+#![allow(unreachable_pub, reason = "a program has no API")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers outside #[test] functions")]
 
 mod common;

@@ -6,7 +6,7 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 ///
 /// The thread normally runs on its queue's CPU, where the caller waits for the reply. During large transfers it may run
 /// on any CPU: the migration cost is negligible then, and the caller keeps running meanwhile.
-pub struct Affinity {
+pub(crate) struct Affinity {
     home: CpuSet,
     /// The CPUs that this process may use. If they are unknown, the thread stays pinned.
     allowed: Option<CpuSet>,
@@ -18,7 +18,7 @@ impl Affinity {
     ///
     /// A failure is harmless, because the queue of an offline or forbidden CPU gets no requests. `allowed` is passed in
     /// because the calling thread may have inherited a pinned mask from its parent.
-    pub fn new(cpu: u16, allowed: Option<CpuSet>) -> Affinity {
+    pub(super) fn new(cpu: u16, allowed: Option<CpuSet>) -> Affinity {
         let mut home = CpuSet::new();
         if usize::from(cpu) < CpuSet::MAX_CPU {
             home.set(usize::from(cpu));
@@ -29,7 +29,7 @@ impl Affinity {
     }
 
     /// Unpins the calling thread for a large transfer, and pins it again otherwise.
-    pub fn set_for_transfer(&mut self, is_large: bool) {
+    pub(super) fn set_for_transfer(&mut self, is_large: bool) {
         if let Some(allowed) = self.allowed.filter(|_| is_large != self.is_unpinned) {
             run_on(if is_large { &allowed } else { &self.home });
             self.is_unpinned = is_large;

@@ -24,7 +24,7 @@ static WAKE_UPS: AtomicU32 = AtomicU32::new(0);
 
 /// A ring with one entry, owned by the thread that created it. The ring is dropped first, so that Linux stops using the
 /// buffers before they are unmapped.
-pub struct RingEntry {
+pub(crate) struct RingEntry {
     ring: IoUring<Entry128, cqueue::Entry>,
     queue: u16,
     commit_id: u64,
@@ -38,7 +38,7 @@ pub struct RingEntry {
 
 impl RingEntry {
     /// Creates a ring for `queue` with a buffer of `payload` bytes. Only the calling thread may use it.
-    pub fn new(queue: u16, payload: usize) -> io::Result<RingEntry> {
+    pub(super) fn new(queue: u16, payload: usize) -> io::Result<RingEntry> {
         let ring = IoUring::builder().setup_single_issuer().setup_defer_taskrun().build(2)?;
         let mut header = Pages::new(4096)?;
         let mut payload = Pages::new(payload)?;
@@ -54,7 +54,7 @@ impl RingEntry {
     /// entry does not fetch them. An entry that is added later therefore triggers a wake-up request. It sends a
     /// RETRIEVE notification, which Linux answers with a request on the sending CPU's queue. The notification must name
     /// a regular file that Linux has cached: `wake_node`.
-    pub fn register(&mut self, device: &OwnedFd, wake_node: Option<u64>) -> io::Result<()> {
+    pub(super) fn register(&mut self, device: &OwnedFd, wake_node: Option<u64>) -> io::Result<()> {
         self.push(device, abi::RING_REGISTER)?;
         if let Some(node) = wake_node {
             self.ring.submit()?;
@@ -73,7 +73,7 @@ impl RingEntry {
     ///
     /// After a `large` transfer, the buffer's memory is released if no request arrives within a timeout. The timeout is
     /// very short for an `extra` entry, one beyond the queues' memory budget.
-    pub fn reply(
+    pub(super) fn reply(
         &mut self,
         device: &OwnedFd,
         unique: u64,
@@ -93,7 +93,7 @@ impl RingEntry {
     }
 
     /// Parses the request that has arrived. The header is available even if the rest is malformed.
-    pub fn request(&mut self) -> Result<(Header, Result<Request<'_>, ParseError>), ParseError> {
+    pub(super) fn request(&mut self) -> Result<(Header, Result<Request<'_>, ParseError>), ParseError> {
         let head = self.header.bytes();
         let mut entry_fields = crate::protocol::reader::Reader::new(head.get(abi::RING_ENTRY_AT..).unwrap_or_default());
         let (_flags, commit_id, len) = (entry_fields.u64()?, entry_fields.u64()?, entry_fields.u32()?);
@@ -104,12 +104,12 @@ impl RingEntry {
     }
 
     /// Prepares the payload buffer for a large reply from disk. This erases the request.
-    pub fn use_huge_pages(&mut self) {
+    pub(super) fn use_huge_pages(&mut self) {
         self.payload.use_huge_pages();
     }
 
     /// The buffer for the reply's body.
-    pub fn reply_buffer(&mut self) -> &mut [u8] {
+    pub(super) fn reply_buffer(&mut self) -> &mut [u8] {
         self.payload.bytes_mut()
     }
 

@@ -39,7 +39,7 @@ const SPARE_THREADS: usize = 2;
 /// After a transfer of more bytes than this, a thread that goes idle releases its buffer's memory.
 const LARGE_TRANSFER_BYTES: usize = 64 << 10;
 /// Transfers of at least this many bytes are worth moving the buffer to a huge page.
-pub const HUGE_PAGE_MIN_BYTES: usize = 256 << 10;
+pub(crate) const HUGE_PAGE_MIN_BYTES: usize = 256 << 10;
 
 /// The request queue of one CPU.
 struct RingQueue {
@@ -54,7 +54,7 @@ struct RingQueue {
 
 /// Checks that this process may create enough rings of the required kind. Sandboxes, the sysctl
 /// `kernel.io_uring_disabled`, and limits on open files or memory can prevent it.
-pub fn available() -> io::Result<()> {
+pub(crate) fn available() -> io::Result<()> {
     let ring = |_| IoUring::builder().setup_single_issuer().setup_defer_taskrun().build(2);
     let rings: io::Result<Vec<IoUring<Entry128, cqueue::Entry>>> = (0..possible_cpus()?).map(ring).collect();
     rings.map(drop)
@@ -62,7 +62,7 @@ pub fn available() -> io::Result<()> {
 
 /// Starts one queue per possible CPU. Linux holds back all requests until every queue has an entry, so failing to
 /// create one is fatal.
-pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
+pub(crate) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let cpus = possible_cpus()?;
     let max_threads = (PAYLOAD_BUDGET / shared.negotiated.payload() / usize::from(cpus)).clamp(4, MAX_THREADS);
     let allowed = sched_getaffinity(None).ok();

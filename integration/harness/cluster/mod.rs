@@ -137,7 +137,12 @@ impl Cluster {
     }
 
     /// Starts a zone on loopback that has its store in `server`. `configure` adds the settings of its daemons.
-    pub fn with_store(lab: &Lab, count: usize, server: &Server, configure: impl Fn(Mount) -> Mount) -> Check<Cluster> {
+    pub(crate) fn with_store(
+        lab: &Lab,
+        count: usize,
+        server: &Server,
+        configure: impl Fn(Mount) -> Mount,
+    ) -> Check<Cluster> {
         let cluster = Cluster::start(lab, count, |_| Machine::default(), |mount| server.credentials(configure(mount)))?;
         // Kept backups would keep every object, and so hide one that is given up too early.
         let store = ["--store", &server.url("zone"), "--keep-backups", "0"];
@@ -240,11 +245,6 @@ impl Cluster {
     pub fn sync(&self) -> Check {
         let sync = |number| self.zone_tool(number, &["sync", "zone", "--wait", "--timeout", "120s"]).ok().map(drop);
         (0..self.with_files()).try_for_each(sync)
-    }
-
-    /// Starts a fault, which lasts until [`Cluster::heal`].
-    pub fn inject(&self, fault: Fault) -> Check {
-        self.change(Event { at: Duration::ZERO, fault, begins: true })
     }
 
     /// Applies each event at its time, and returns once `length` has elapsed.

@@ -14,14 +14,14 @@ use crate::tool::Tool;
 const MAX_PAUSE_MS: u64 = 2500;
 
 /// A thread that causes the faults. It ends soon after this is dropped.
-pub struct Disturber {
+pub(crate) struct Disturber {
     stop: Sender<()>,
     thread: JoinHandle<Check>,
 }
 
 impl Disturber {
     /// `open` returns a command that opens the branch.
-    pub fn start(proxy: Arc<Proxy>, seed: u64, open: impl Fn() -> Tool + Send + 'static) -> Disturber {
+    pub(crate) fn start(proxy: Arc<Proxy>, seed: u64, open: impl Fn() -> Tool + Send + 'static) -> Disturber {
         let (stop, stopped) = mpsc::channel();
         let thread = thread::spawn(move || {
             let mut random = Random::new(seed);
@@ -40,7 +40,7 @@ impl Disturber {
     }
 
     /// Fails if a command has failed.
-    pub fn stop(self) -> Check {
+    pub(crate) fn stop(self) -> Check {
         drop(self.stop);
         let ended = self.thread.join().map_err(|_| Stop::Failed("the disturbing thread panicked".to_owned()))?;
         ended.during("recalling the delegation")

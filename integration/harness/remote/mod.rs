@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-pub use self::disturber::Disturber;
+pub(crate) use self::disturber::Disturber;
 use crate::failure::{Check, During};
 use crate::lab::Lab;
 use crate::mount::{Mount, Role};

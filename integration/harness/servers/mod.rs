@@ -9,6 +9,6 @@ mod process;
 mod valkey;
 
 pub use authority::Authority;
-pub use postgres::{Pooler, Postgres, postgres_programs};
+pub use postgres::{Postgres, postgres_programs};
 pub use process::Process;
 pub use valkey::Valkey;

@@ -32,7 +32,7 @@ impl Process {
     }
 
     /// Starts the server, which must not be running.
-    pub fn restart(&mut self) -> Check {
+    pub(super) fn restart(&mut self) -> Check {
         let name = self.command.get_program().display().to_string();
         if self.child.is_some() {
             fail!("{name} is still running");
@@ -63,7 +63,7 @@ impl Process {
     }
 
     /// Kills all the server's processes.
-    pub fn kill(&mut self) -> Check {
+    pub(super) fn kill(&mut self) -> Check {
         self.pause()?;
         for pid in self.pids()?.into_iter().rev() {
             send(pid, Signal::KILL, &['Z'])?;
@@ -73,14 +73,14 @@ impl Process {
     }
 
     /// Suspends all the server's processes.
-    pub fn pause(&self) -> Check {
+    pub(super) fn pause(&self) -> Check {
         // The parent goes first, so that it starts no more children.
         self.child.iter().try_for_each(|child| send(child.id(), Signal::STOP, &['T', 'Z']))?;
         self.pids()?.into_iter().try_for_each(|pid| send(pid, Signal::STOP, &['T', 'Z']))
     }
 
     /// Lets suspended processes continue.
-    pub fn resume(&self) -> Check {
+    pub(super) fn resume(&self) -> Check {
         for pid in self.pids()?.into_iter().rev() {
             // A child may have exited since it was listed.
             let _ = signal(pid, Signal::CONT);

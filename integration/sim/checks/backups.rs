@@ -28,7 +28,7 @@ struct Expectation {
 }
 
 /// Copies the store now, and checks the copy in the background. `flushed` is when a `flush` began that has succeeded.
-pub fn restore_newest(world: &Arc<World>, flushed: Option<Duration>) {
+pub(crate) fn restore_newest(world: &Arc<World>, flushed: Option<Duration>) {
     if world.restores.lock().len() < MAX_RESTORES {
         start_restore(world, flushed);
     }
@@ -61,12 +61,12 @@ pub(super) fn start_restore(world: &Arc<World>, flushed: Option<Duration>) {
 }
 
 /// A new machine, on which to restore.
-pub fn spare_host(name: &str) -> Host {
+pub(crate) fn spare_host(name: &str) -> Host {
     Host::new(HostSettings { name: name.to_owned(), disk_bytes: 1 << 30, link: Link::default() })
 }
 
 /// Restores the newest backup in a bucket on the calling thread's host. Returns `None` if the bucket has none.
-pub fn restore(cluster: &Cluster, bucket: &str) -> CodedResult<Option<Daemon>> {
+pub(crate) fn restore(cluster: &Cluster, bucket: &str) -> CodedResult<Option<Daemon>> {
     // Encrypted names do not show what an object is.
     if !cluster.setup.is_encrypted && !cluster.store().has_backup(bucket) {
         return Ok(None);

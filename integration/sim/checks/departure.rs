@@ -14,13 +14,13 @@ use crate::workload::{World, absolute};
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// That a member has all that the zone had at a time.
-pub struct Promise {
+pub(crate) struct Promise {
     member: usize,
     since: Duration,
 }
 
 /// Runs the command. Returns what it has promised, if it has succeeded without a warning.
-pub fn get_in_sync(world: &World, member: usize) -> Option<Promise> {
+pub(crate) fn get_in_sync(world: &World, member: usize) -> Option<Promise> {
     let since = os::now();
     // With a store, a member is meant to have only what it has pinned.
     if world.plan.setup.topology == Topology::Witnessed && !world.plan.habits.pins {
@@ -34,7 +34,7 @@ pub fn get_in_sync(world: &World, member: usize) -> Option<Promise> {
 
 impl Promise {
     /// Reads the large files that were committed before the promise, and that nobody has touched since.
-    pub fn check_offline(&self, world: &World) {
+    pub(crate) fn check_offline(&self, world: &World) {
         let member = &world.cluster.members[self.member];
         for owner in world.cluster.full_members() {
             let paths = world.oracle.lock().versions.paths(&format!("{}/{LARGE}", owner.name));

@@ -17,7 +17,7 @@ use crate::run::require;
 use crate::workload::{DATABASE, World};
 
 /// `tree` has the files on which all members agree.
-pub fn check(world: &World, tree: &Tree) {
+pub(super) fn check(world: &World, tree: &Tree) {
     let mut elsewhere: Vec<Bytes> = Vec::new();
     for (index, member) in world.cluster.members.iter().enumerate() {
         let rejections = member.rejections();

@@ -1,7 +1,7 @@
 //! The checks of what the product stores and says. Those here come once the faults and the work have ended.
 
-pub mod backups;
-pub mod departure;
+pub(crate) mod backups;
+pub(crate) mod departure;
 mod kept;
 
 use std::sync::Arc;
@@ -32,7 +32,7 @@ const SENT_BYTES_BASE: u64 = 1 << 20;
 /// A scrub reads all objects, changed or not. For each it sends two signed requests: one for its length, one for its bytes.
 const SENT_BYTES_PER_SCRUBBED_OBJECT: u64 = 2 * 600;
 
-pub fn after_the_faults(world: &Arc<World>) {
+pub(crate) fn after_the_faults(world: &Arc<World>) {
     let World { cluster, oracle, .. } = &**world;
     // A volume that was mounted on a disk without a free byte is read-only, and `status` asks to mount it again.
     for member in &cluster.members {

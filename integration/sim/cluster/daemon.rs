@@ -23,7 +23,7 @@ use nexus_sim_os::Host;
 use super::ZONE;
 use crate::run::Required;
 
-pub struct Daemon {
+pub(crate) struct Daemon {
     /// The files, from the volume's root and with its zones.
     pub fs: Fs,
     server: Arc<VolumeServer>,
@@ -31,13 +31,13 @@ pub struct Daemon {
 
 /// What `zone sync --wait` has said, if it has succeeded.
 #[derive(PartialEq, Eq, Debug)]
-pub enum Synced {
+pub(crate) enum Synced {
     InSync,
     WithWarning,
 }
 
 impl Daemon {
-    pub fn open(config: &Config) -> CodedResult<Daemon> {
+    pub(crate) fn open(config: &Config) -> CodedResult<Daemon> {
         let volume = Arc::new(VolumeBuilder::with_config(config.clone()).open()?);
         let exports = Exports::new(volume.fs().clone(), None);
         let mounts = Arc::new(NoMounts(exports.clone()));
@@ -47,7 +47,7 @@ impl Daemon {
     }
 
     /// Listens for other members, and shows the zones. As at a mount, a failure becomes a health condition.
-    pub fn start_zones(&self) {
+    pub(crate) fn start_zones(&self) {
         let host = Host::current().expect("the caller is on the daemon's host");
         let address = ZoneAddress { listen: SocketAddr::from((host.address(), DEFAULT_PORT)), advertised: Vec::new() };
         if let Err(error) = self.server.served().zones.begin(Some(address)) {
@@ -56,45 +56,45 @@ impl Daemon {
     }
 
     /// Closes the volume, as an unmount does.
-    pub fn close(&self) -> CodedResult<()> {
+    pub(super) fn close(&self) -> CodedResult<()> {
         self.server.served().zones.stop();
         Ok(self.volume().close()?)
     }
 
-    pub fn volume(&self) -> &Volume {
+    pub(super) fn volume(&self) -> &Volume {
         &self.server.served().volume
     }
 
     /// Executes a request as if root had sent it through the control socket.
-    pub fn request(&self, request: impl Into<Request>) -> CodedResult<Reply> {
+    pub(crate) fn request(&self, request: impl Into<Request>) -> CodedResult<Reply> {
         let peer = Peer { uid: 0, token: None };
         let caller = self.server.authenticate(&peer)?;
         self.server
             .respond(Incoming { peer: &peer, caller: &caller, request: request.into(), fd: None }, &mut |_| Ok(()))
     }
 
-    pub fn call<T>(&self, call: Call<T>) -> CodedResult<T> {
+    pub(crate) fn call<T>(&self, call: Call<T>) -> CodedResult<T> {
         (call.read)(self.request(call.request)?)
     }
 
-    pub fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> Status {
         *self.call(calls::status()).required("get the status")
     }
 
     /// The conditions that make `status` unhealthy.
-    pub fn errors(&self) -> Vec<Condition> {
+    pub(crate) fn errors(&self) -> Vec<Condition> {
         let mut conditions = self.status().health.conditions;
         conditions.retain(|condition| condition.severity == Severity::Error);
         conditions
     }
 
     /// Whether `status` has an error or a warning of this kind.
-    pub fn reports(&self, kind: ConditionKind) -> bool {
+    pub(crate) fn reports(&self, kind: ConditionKind) -> bool {
         self.status().health.conditions.iter().any(|condition| condition.kind == kind)
     }
 
     /// `nexus-fuse flush`.
-    pub fn flush(&self) -> CodedResult<()> {
+    pub(crate) fn flush(&self) -> CodedResult<()> {
         let mut mark = None;
         loop {
             let flushed = self.call(calls::flush(mark))?;
@@ -106,7 +106,7 @@ impl Daemon {
     }
 
     /// `nexus-fuse scrub`. Returns the damage that it has found.
-    pub fn scrub(&self) -> CodedResult<Vec<String>> {
+    pub(crate) fn scrub(&self) -> CodedResult<Vec<String>> {
         let mut damage = Vec::new();
         let mut next = Some(0);
         while let Some(after) = next {
@@ -118,7 +118,7 @@ impl Daemon {
     }
 
     /// `nexus-fuse zone sync --wait`.
-    pub fn sync(&self, timeout: Duration) -> CodedResult<Synced> {
+    pub(crate) fn sync(&self, timeout: Duration) -> CodedResult<Synced> {
         self.request(ZoneRequest::Sync { name: ZONE.to_owned(), wait_ms: timeout.as_millis() as u64 })?;
         let zones = self.call(calls::probe_zones())?.zones;
         let mut kinds = zones.iter().flat_map(|zone| &zone.conditions).map(|condition| condition.kind);
@@ -128,17 +128,17 @@ impl Daemon {
     }
 
     /// `nexus-fuse zone offline`.
-    pub fn go_offline(&self) -> CodedResult<()> {
+    pub(super) fn go_offline(&self) -> CodedResult<()> {
         self.request(ZoneRequest::Offline { name: ZONE.to_owned() }).map(drop)
     }
 
     /// `nexus-fuse zone online`.
-    pub fn go_online(&self) -> CodedResult<()> {
+    pub(super) fn go_online(&self) -> CodedResult<()> {
         self.request(ZoneRequest::Online { name: ZONE.to_owned(), discard: false }).map(drop)
     }
 
     /// When this member went offline, unless it is online or in no zone.
-    pub fn offline_since(&self) -> Option<Timestamp> {
+    pub(crate) fn offline_since(&self) -> Option<Timestamp> {
         let zones = self.volume().zone_manager();
         zones.offline().status(&*zones.find(ZONE).ok()?).ok()?.since
     }

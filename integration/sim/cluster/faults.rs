@@ -11,7 +11,7 @@ use crate::run::violation;
 
 /// Hosts are named by their index in [`Cluster::hosts`].
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub enum Fault {
+pub(crate) enum Fault {
     /// No packet reaches or leaves a host.
     Isolated {
         host: usize,
@@ -85,7 +85,7 @@ pub enum Fault {
 
 impl Fault {
     /// The host that it befalls, unless it concerns the store's objects.
-    pub fn host(self) -> Option<usize> {
+    pub(crate) fn host(self) -> Option<usize> {
         use Fault::*;
         match self {
             Isolated { host }
@@ -106,21 +106,21 @@ impl Fault {
         }
     }
 
-    pub fn ends_daemon(self) -> bool {
+    pub(crate) fn ends_daemon(self) -> bool {
         matches!(self, Fault::Killed { .. } | Fault::PowerLoss { .. } | Fault::Unmounted { .. })
     }
 }
 
 impl Cluster {
     /// Has a fault in force while `work` runs.
-    pub fn during<T>(&self, fault: Fault, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn during<T>(&self, fault: Fault, work: impl FnOnce() -> T) -> T {
         self.begin(fault);
         let result = work();
         self.end(fault);
         result
     }
 
-    pub fn begin(&self, fault: Fault) {
+    pub(crate) fn begin(&self, fault: Fault) {
         tracing::info!("begins: {fault:?}");
         let hosts = self.hosts();
         match fault {
@@ -156,7 +156,7 @@ impl Cluster {
         }
     }
 
-    pub fn end(&self, fault: Fault) {
+    pub(crate) fn end(&self, fault: Fault) {
         tracing::info!("ends: {fault:?}");
         let hosts = self.hosts();
         match fault {

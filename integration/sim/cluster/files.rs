@@ -14,21 +14,21 @@ use nexus_kernel::vfs::{OpenFlags, Position};
 /// What `cp` writes at a time.
 const WRITE_BYTES: usize = 128 << 10;
 /// How the name of an editor's temporary file ends.
-pub const TEMPORARY_SUFFIX: &str = ".tmp";
+pub(crate) const TEMPORARY_SUFFIX: &str = ".tmp";
 
 /// The content of files, by path.
-pub type Tree = BTreeMap<String, Bytes>;
+pub(crate) type Tree = BTreeMap<String, Bytes>;
 
 /// How a program replaces the text of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Method {
+pub(crate) enum Method {
     Truncate,
     Rename,
 }
 
 /// How a program saves.
 #[derive(Clone, Copy, Debug)]
-pub struct Save {
+pub(crate) struct Save {
     pub method: Method,
     /// Whether it calls fsync, on the file and on its directory.
     pub syncs: bool,
@@ -38,10 +38,10 @@ pub struct Save {
 
 impl Save {
     /// As a shell's `>` does.
-    pub const PLAIN: Save = Save { method: Method::Truncate, syncs: false, pause: Duration::ZERO };
-    pub const SYNCED: Save = Save { syncs: true, ..Save::PLAIN };
+    pub(crate) const PLAIN: Save = Save { method: Method::Truncate, syncs: false, pause: Duration::ZERO };
+    pub(crate) const SYNCED: Save = Save { syncs: true, ..Save::PLAIN };
 
-    pub fn write(self, fs: &Fs, path: &str, text: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(self, fs: &Fs, path: &str, text: &[u8]) -> io::Result<()> {
         let written = match self.method {
             Method::Truncate => path.to_owned(),
             Method::Rename => format!("{path}.{:x}{TEMPORARY_SUFFIX}", nexus_sim_os::now().as_micros()),
@@ -63,7 +63,7 @@ impl Save {
 }
 
 /// Makes the name of a file, or its absence, durable.
-pub fn sync_parent(fs: &Fs, path: &str) -> io::Result<()> {
+pub(crate) fn sync_parent(fs: &Fs, path: &str) -> io::Result<()> {
     let directory = fs.subtree(Path::new(path).parent().unwrap_or(Path::new("/")))?;
     let id = directory.metadata(".")?.file_id();
     let (calls, context) = (fs.file_system(), &RequestContext::ROOT);
@@ -73,7 +73,7 @@ pub fn sync_parent(fs: &Fs, path: &str) -> io::Result<()> {
 }
 
 /// Appends with `O_APPEND`.
-pub fn append(fs: &Fs, path: &str, text: &str, syncs: bool) -> io::Result<()> {
+pub(crate) fn append(fs: &Fs, path: &str, text: &str, syncs: bool) -> io::Result<()> {
     let mut file = OpenOptions::new().append(true).open(fs, path)?;
     file.write_all(text.as_bytes())?;
     if syncs {
@@ -83,7 +83,7 @@ pub fn append(fs: &Fs, path: &str, text: &str, syncs: bool) -> io::Result<()> {
 }
 
 /// Adds a row as a database does: under an exclusive lock it finds the end of the file, writes there, and syncs.
-pub fn add_row(fs: &Fs, path: &str, row: &str, pause: Duration) -> io::Result<()> {
+pub(crate) fn add_row(fs: &Fs, path: &str, row: &str, pause: Duration) -> io::Result<()> {
     // Keeps the file's id valid.
     let reference = File::open(fs, path)?;
     let id = reference.metadata()?.file_id();
@@ -104,7 +104,7 @@ pub fn add_row(fs: &Fs, path: &str, row: &str, pause: Duration) -> io::Result<()
 }
 
 /// Reads a file, or returns `None` if it does not exist.
-pub fn read_if_exists(fs: &Fs, path: &str) -> io::Result<Option<Bytes>> {
+pub(crate) fn read_if_exists(fs: &Fs, path: &str) -> io::Result<Option<Bytes>> {
     match fs.read(path) {
         Ok(bytes) => Ok(Some(bytes.into())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -113,7 +113,7 @@ pub fn read_if_exists(fs: &Fs, path: &str) -> io::Result<Option<Bytes>> {
 }
 
 /// Reads all files below a directory. Their paths start there.
-pub fn read_tree(fs: &Fs, top: &str) -> io::Result<Tree> {
+pub(crate) fn read_tree(fs: &Fs, top: &str) -> io::Result<Tree> {
     let mut tree = Tree::new();
     for entry in fs.read_dir(top)? {
         let entry = entry?;
@@ -129,7 +129,7 @@ pub fn read_tree(fs: &Fs, top: &str) -> io::Result<Tree> {
 }
 
 /// Bytes that do not compress, and differ for each seed.
-pub fn random_bytes(seed: u64, size: usize) -> Bytes {
+pub(crate) fn random_bytes(seed: u64, size: usize) -> Bytes {
     let mut bytes = vec![0; size];
     fastrand::Rng::with_seed(seed).fill(&mut bytes);
     bytes.into()

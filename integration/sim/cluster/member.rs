@@ -17,12 +17,12 @@ use crate::run::{Required, violation};
 
 /// The mount options of all members.
 #[derive(Clone, Copy, Debug)]
-pub struct MountOptions {
+pub(crate) struct MountOptions {
     pub zone_timeout: Duration,
     pub backlog_bytes: Option<u64>,
 }
 
-pub struct Member {
+pub(crate) struct Member {
     pub name: &'static str,
     pub host: Host,
     pub is_witness: bool,
@@ -32,19 +32,19 @@ pub struct Member {
 }
 
 /// One directory below `zones/rejected`.
-pub struct Rejection {
+pub(crate) struct Rejection {
     /// Its `changes.txt`.
     pub list: String,
     pub files: Tree,
 }
 
 impl Member {
-    pub fn new(name: &'static str, host: Host, config: Config, options: MountOptions) -> Member {
+    pub(super) fn new(name: &'static str, host: Host, config: Config, options: MountOptions) -> Member {
         Member { name, host, is_witness: false, config, options, daemon: Mutex::default() }
     }
 
     /// Starts the daemon.
-    pub fn boot(&self) -> CodedResult<()> {
+    pub(crate) fn boot(&self) -> CodedResult<()> {
         let (config, options) = (self.config.clone(), self.options);
         let open = move || -> CodedResult<Daemon> {
             let daemon = Daemon::open(&config)?;
@@ -62,33 +62,36 @@ impl Member {
     }
 
     /// Starts a program beside the daemon, unless that is not running. The program ends with it.
-    pub fn spawn<T: Send + 'static>(&self, program: impl FnOnce(&Daemon) -> T + Send + 'static) -> Option<Task<T>> {
+    pub(crate) fn spawn<T: Send + 'static>(
+        &self,
+        program: impl FnOnce(&Daemon) -> T + Send + 'static,
+    ) -> Option<Task<T>> {
         let daemon = self.daemon.lock().clone()?;
         Some(self.host.spawn(move || program(&daemon)))
     }
 
     /// Runs a program to its end. Returns `None` if the daemon is not running, or ends first.
-    pub fn try_run<T: Send + 'static>(&self, program: impl FnOnce(&Daemon) -> T + Send + 'static) -> Option<T> {
+    pub(crate) fn try_run<T: Send + 'static>(&self, program: impl FnOnce(&Daemon) -> T + Send + 'static) -> Option<T> {
         self.spawn(program)?.join()
     }
 
     /// Runs a program to its end, beside a daemon that must be running.
-    pub fn run<T: Send + 'static>(&self, program: impl FnOnce(&Daemon) -> T + Send + 'static) -> T {
+    pub(crate) fn run<T: Send + 'static>(&self, program: impl FnOnce(&Daemon) -> T + Send + 'static) -> T {
         self.try_run(program).unwrap_or_else(|| violation!(Scenario, "the daemon of {} is not running", self.name))
     }
 
-    pub fn kill(&self) {
+    pub(super) fn kill(&self) {
         self.forget_daemon();
         self.host.kill();
     }
 
-    pub fn cut_power(&self) {
+    pub(super) fn cut_power(&self) {
         self.forget_daemon();
         self.host.cut_power();
     }
 
     /// Closes the volume, and ends the daemon.
-    pub fn unmount(&self) -> CodedResult<()> {
+    pub(crate) fn unmount(&self) -> CodedResult<()> {
         let closed = self.try_run(Daemon::close).unwrap_or(Ok(()));
         self.kill();
         closed
@@ -104,7 +107,7 @@ impl Member {
     }
 
     /// The rejected changes, if `status` points to them.
-    pub fn rejections(&self) -> Vec<Rejection> {
+    pub(crate) fn rejections(&self) -> Vec<Rejection> {
         let kinds = [ConditionKind::ZoneChangesRejected, ConditionKind::ZoneLateTextKept];
         if !self.run(move |daemon| kinds.into_iter().any(|kind| daemon.reports(kind))) {
             return Vec::new();
@@ -126,7 +129,7 @@ impl Member {
     }
 
     /// Does what `status` advises a user who has looked at the rejected changes.
-    pub fn delete_rejections(&self) {
+    pub(crate) fn delete_rejections(&self) {
         fs::remove_dir_all(self.rejected_directory()).required("delete the rejected changes");
     }
 }

@@ -1,10 +1,10 @@
 //! [`Cluster`]: the members and the store of one run, set up with the requests that the manual's commands send.
 
-pub mod daemon;
-pub mod faults;
-pub mod files;
-pub mod member;
-pub mod store;
+pub(crate) mod daemon;
+pub(crate) mod faults;
+pub(crate) mod files;
+pub(crate) mod member;
+pub(crate) mod store;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,16 +23,16 @@ use self::store::{BUCKET, REGION, Store};
 use crate::run::{Required, violation};
 
 /// The name of the zone.
-pub const ZONE: &str = "app";
+pub(crate) const ZONE: &str = "app";
 /// The directory that has all files. It is the zone, if there is one.
-pub const TOP: &str = "/app";
-pub const KEYS_VARIABLE: &str = "STORE_KEYS";
+pub(crate) const TOP: &str = "/app";
+pub(crate) const KEYS_VARIABLE: &str = "STORE_KEYS";
 const NAMES: [&str; 3] = ["alice", "bob", "carol"];
 const INVITATION_SECONDS: u64 = 3600;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Topology {
+pub(crate) enum Topology {
     /// One volume with a store.
     Lone,
     /// The README's eventual zone of two.
@@ -47,7 +47,7 @@ pub enum Topology {
 
 impl Topology {
     /// Including a witness.
-    pub fn member_count(self) -> usize {
+    pub(crate) fn member_count(self) -> usize {
         match self {
             Topology::Lone => 1,
             Topology::Pair | Topology::StrongPairWithStore => 2,
@@ -56,22 +56,22 @@ impl Topology {
     }
 
     /// The first this many members have the files.
-    pub fn full_member_count(self) -> usize {
+    pub(crate) fn full_member_count(self) -> usize {
         if self == Topology::Witnessed { 2 } else { self.member_count() }
     }
 
-    pub fn is_eventual(self) -> bool {
+    pub(crate) fn is_eventual(self) -> bool {
         matches!(self, Topology::Pair | Topology::Witnessed)
     }
 
-    pub fn has_store(self) -> bool {
+    pub(crate) fn has_store(self) -> bool {
         !matches!(self, Topology::Pair | Topology::Strong)
     }
 }
 
 /// How a cluster is built.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub(crate) struct Setup {
     pub topology: Topology,
     /// Whether the second member accepts no connections.
     pub has_nat: bool,
@@ -92,7 +92,7 @@ pub struct Setup {
 
 impl Setup {
     /// The product's defaults, on a local network.
-    pub fn of(topology: Topology) -> Setup {
+    pub(crate) fn of(topology: Topology) -> Setup {
         Setup {
             topology,
             has_nat: false,
@@ -109,12 +109,12 @@ impl Setup {
     }
 
     /// The link of a member, or beyond their number that of the store, while no fault affects it.
-    pub fn link(&self, member: usize) -> Link {
+    fn link(&self, member: usize) -> Link {
         Link { delay: self.delay, accepts_connections: !(self.has_nat && member == 1), ..Link::default() }
     }
 }
 
-pub struct Cluster {
+pub(crate) struct Cluster {
     pub setup: Setup,
     pub members: Vec<Member>,
     store: Option<Store>,
@@ -124,7 +124,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts all members, and joins them.
-    pub fn start(setup: Setup) -> Cluster {
+    pub(crate) fn start(setup: Setup) -> Cluster {
         let cluster = Cluster::boot(setup);
         cluster.share();
         for member in 1..cluster.members.len() {
@@ -135,7 +135,7 @@ impl Cluster {
     }
 
     /// Starts the members, each with an empty directory [`TOP`] of its own.
-    pub fn boot(setup: Setup) -> Cluster {
+    pub(crate) fn boot(setup: Setup) -> Cluster {
         if setup.has_tiny_sizes {
             os::set_environment("NEXUS_TINY_SIZES", "1");
         }
@@ -159,7 +159,7 @@ impl Cluster {
     }
 
     /// The configuration of a volume on a host, with its default store in a bucket or on its own disk.
-    pub fn config(&self, host: Host, bucket: Option<&str>) -> nexus::Config {
+    pub(crate) fn config(&self, host: Host, bucket: Option<&str>) -> nexus::Config {
         let mut settings = Settings {
             data: Some(host.directory().join("data")),
             memory: Some(ByteSize(self.setup.memory_bytes)),
@@ -177,12 +177,12 @@ impl Cluster {
         settings.resolve(&Environment::default()).required("resolve the settings")
     }
 
-    pub fn store(&self) -> &Store {
+    pub(crate) fn store(&self) -> &Store {
         self.store.as_ref().expect("the topology has a store")
     }
 
     /// How a zone names its store in a bucket.
-    pub fn store_place(&self, bucket: &str) -> StorePlace {
+    pub(crate) fn store_place(&self, bucket: &str) -> StorePlace {
         StorePlace {
             url: Store::url(bucket).to_string(),
             endpoint: Some(self.store().endpoint()),
@@ -196,17 +196,17 @@ impl Cluster {
     }
 
     /// The members that have the files.
-    pub fn full_members(&self) -> &[Member] {
+    pub(crate) fn full_members(&self) -> &[Member] {
         &self.members[..self.setup.topology.full_member_count()]
     }
 
     /// The members' hosts, and then the store's.
-    pub fn hosts(&self) -> Vec<Host> {
+    fn hosts(&self) -> Vec<Host> {
         self.members.iter().map(|member| member.host).chain(self.store.iter().map(|store| store.host)).collect()
     }
 
     /// Makes the first member's directory a zone, unless it is alone.
-    pub fn share(&self) {
+    pub(crate) fn share(&self) {
         if self.setup.topology == Topology::Lone {
             return;
         }
@@ -226,7 +226,7 @@ impl Cluster {
     }
 
     /// Lets a member join on the first one's invitation. A full member approves the zone's store.
-    pub fn join(&self, member: usize) {
+    pub(crate) fn join(&self, member: usize) {
         let is_witness = self.members[member].is_witness;
         let invite = move |daemon: &Daemon| daemon.call(calls::invite(ZONE.to_owned(), INVITATION_SECONDS, is_witness));
         let invitation = self.members[0].run(invite).required("invite");
@@ -246,7 +246,7 @@ impl Cluster {
     }
 
     /// Runs `zone sync --wait` on each member, and again once the later ones have merged.
-    pub fn sync_all(&self) {
+    pub(crate) fn sync_all(&self) {
         if self.setup.topology != Topology::Lone {
             for member in self.full_members().iter().chain(self.full_members()) {
                 member.run(|daemon| daemon.sync(Duration::from_secs(120))).required("get in sync");
@@ -263,12 +263,12 @@ impl Cluster {
     }
 }
 
-pub fn top_inode(daemon: &Daemon) -> u64 {
+pub(crate) fn top_inode(daemon: &Daemon) -> u64 {
     daemon.fs.metadata(TOP).required("find the top directory").file_id().0
 }
 
 /// Polls until something is true. The run fails if that takes longer than `limit`.
-pub fn wait_until(what: &str, limit: Duration, mut is_done: impl FnMut() -> bool) {
+pub(crate) fn wait_until(what: &str, limit: Duration, mut is_done: impl FnMut() -> bool) {
     let deadline = os::now() + limit;
     while !is_done() {
         if os::now() > deadline {

@@ -20,8 +20,8 @@ use s3s::{Body, S3, S3Error, S3ErrorCode, S3Request, S3Response, S3Result, s3_er
 use tokio::net::TcpListener;
 
 /// The bucket that the members use. The others are copies of it.
-pub const BUCKET: &str = "team";
-pub const REGION: &str = "us-east-1";
+pub(crate) const BUCKET: &str = "team";
+pub(super) const REGION: &str = "us-east-1";
 const PREFIX: &str = "files";
 const PORT: u16 = 9000;
 /// Both the access key and the secret key.
@@ -30,7 +30,7 @@ const MAX_LISTED_KEYS: usize = 1000;
 
 /// What an object holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ObjectKind {
+pub(crate) enum ObjectKind {
     Backup,
     Content,
 }
@@ -58,13 +58,13 @@ struct State {
 }
 
 #[derive(Clone)]
-pub struct Store {
+pub(crate) struct Store {
     pub host: Host,
     state: Arc<Mutex<State>>,
 }
 
 impl Store {
-    pub fn start(link: Link) -> Store {
+    pub(super) fn start(link: Link) -> Store {
         nexus_sim_os::set_environment("AWS_ACCESS_KEY_ID", KEY);
         nexus_sim_os::set_environment("AWS_SECRET_ACCESS_KEY", KEY);
         nexus_sim_os::set_environment("AWS_EC2_METADATA_DISABLED", "true");
@@ -95,16 +95,16 @@ impl Store {
         }
     }
 
-    pub fn endpoint(&self) -> String {
+    pub(super) fn endpoint(&self) -> String {
         format!("http://{}:{PORT}", self.host.address())
     }
 
-    pub fn url(bucket: &str) -> StoreUrl {
+    pub(super) fn url(bucket: &str) -> StoreUrl {
         format!("s3://{bucket}/{PREFIX}").parse().expect("the URL is valid")
     }
 
     /// Copies the members' bucket at this instant. Returns the name of the copy.
-    pub fn copy(&self) -> String {
+    pub(crate) fn copy(&self) -> String {
         let mut state = self.state.lock();
         let name = format!("copy{}", state.buckets.len());
         let copy = state.buckets[BUCKET].clone();
@@ -112,57 +112,57 @@ impl Store {
         name
     }
 
-    pub fn has_backup(&self, bucket: &str) -> bool {
+    pub(crate) fn has_backup(&self, bucket: &str) -> bool {
         self.state.lock().buckets[bucket].keys().any(|key| kind_of(key) == Some(ObjectKind::Backup))
     }
 
-    pub fn used_bytes(&self) -> u64 {
+    pub(super) fn used_bytes(&self) -> u64 {
         self.state.lock().used_bytes()
     }
 
-    pub fn set_quota(&self, quota_bytes: Option<u64>) {
+    pub(super) fn set_quota(&self, quota_bytes: Option<u64>) {
         self.state.lock().quota_bytes = quota_bytes;
     }
 
-    pub fn fill_after(&self, uploads: Option<u32>) {
+    pub(crate) fn fill_after(&self, uploads: Option<u32>) {
         self.state.lock().uploads_until_full = uploads;
     }
 
     /// The keys of all objects in the members' bucket.
-    pub fn keys(&self) -> Vec<String> {
+    pub(crate) fn keys(&self) -> Vec<String> {
         self.state.lock().buckets[BUCKET].keys().cloned().collect()
     }
 
-    pub fn set_refusing(&self, is_refusing: bool) {
+    pub(super) fn set_refusing(&self, is_refusing: bool) {
         self.state.lock().is_refusing = is_refusing;
     }
 
     /// Delays each request. Unlike a slow link, this lets clients connect at once.
-    pub fn set_response_delay(&self, delay: Duration) {
+    pub(crate) fn set_response_delay(&self, delay: Duration) {
         self.state.lock().response_delay = delay;
     }
 
     /// The keys of the objects of a kind, oldest first.
-    pub fn keys_of(&self, kind: ObjectKind) -> Vec<String> {
+    pub(crate) fn keys_of(&self, kind: ObjectKind) -> Vec<String> {
         self.keys().into_iter().filter(|key| kind_of(key) == Some(kind)).collect()
     }
 
     /// Loses an object of a kind, if there is one. `choice` counts from the oldest, and wraps around.
-    pub fn lose(&self, kind: ObjectKind, choice: usize) {
+    pub(super) fn lose(&self, kind: ObjectKind, choice: usize) {
         let keys = self.keys_of(kind);
         if !keys.is_empty() {
             self.lose_key(&keys[choice % keys.len()]);
         }
     }
 
-    pub fn lose_key(&self, key: &str) {
+    pub(crate) fn lose_key(&self, key: &str) {
         tracing::info!("the store loses {key}");
         let state = &mut *self.state.lock();
         state.lost.extend(state.buckets.get_mut(BUCKET).expect("the bucket exists").remove_entry(key));
     }
 
     /// Puts the lost objects back, except those that were deleted or replaced meanwhile.
-    pub fn return_lost(&self) {
+    pub(crate) fn return_lost(&self) {
         let state = &mut *self.state.lock();
         state.buckets.get_mut(BUCKET).expect("the bucket exists").append(&mut state.lost);
     }

@@ -19,7 +19,7 @@ const REPLAY_INTERVAL: u64 = 10;
 /// How much of its log a failed run shows.
 const LOG_LINES: usize = 25;
 
-pub struct Batch {
+pub(crate) struct Batch {
     pub workers: usize,
     /// After this time, no further run starts.
     pub time_limit: Option<Duration>,
@@ -33,7 +33,7 @@ struct Totals {
     simulated: Duration,
 }
 
-pub fn of_ci() -> impl Iterator<Item = Job> + Send {
+pub(super) fn of_ci() -> impl Iterator<Item = Job> + Send {
     let names = scenarios::all().into_iter().map(|scenario| scenario.name.to_owned());
     let scripted =
         names.flat_map(|name| of_seeds(Job { seed: 1, scenario: Some(name), ..Job::default() }, CI_SCENARIO_SEEDS));
@@ -41,13 +41,13 @@ pub fn of_ci() -> impl Iterator<Item = Job> + Send {
 }
 
 /// A job under `count` seeds, beginning with its own.
-pub fn of_seeds(first: Job, count: u64) -> impl Iterator<Item = Job> + Send {
+pub(super) fn of_seeds(first: Job, count: u64) -> impl Iterator<Item = Job> + Send {
     (0..count).map(move |offset| Job { seed: first.seed.wrapping_add(offset), ..first.clone() })
 }
 
 impl Batch {
     /// Returns whether all jobs passed.
-    pub fn run(&self, jobs: impl Iterator<Item = Job> + Send) -> io::Result<bool> {
+    pub(super) fn run(&self, jobs: impl Iterator<Item = Job> + Send) -> io::Result<bool> {
         let began = Instant::now();
         let jobs = Mutex::new(jobs.take_while(|_| self.time_limit.is_none_or(|limit| began.elapsed() < limit)));
         let totals = Mutex::new(Totals::default());

@@ -13,14 +13,14 @@ const CANNOT_START: i32 = 2;
 /// How many lines at the end of its log explain a crash.
 const CRASH_LINES: usize = 2;
 
-pub struct Finished {
+pub(crate) struct Finished {
     pub job: Job,
     pub verdict: Verdict,
     /// The logs of all hosts, on one clock.
     pub log: String,
 }
 
-pub fn run(job: &Job, is_debug: bool) -> io::Result<Finished> {
+pub(super) fn run(job: &Job, is_debug: bool) -> io::Result<Finished> {
     // The sizes of the program's path, arguments and environment decide its addresses, so they depend on the job alone.
     let output = Command::new("/proc/self/exe")
         .arg0("nexus-sim")
@@ -40,14 +40,14 @@ pub fn run(job: &Job, is_debug: bool) -> io::Result<Finished> {
     Ok(Finished { job: job.clone(), verdict, log })
 }
 
-pub fn last_lines(text: &str, count: usize) -> String {
+pub(super) fn last_lines(text: &str, count: usize) -> String {
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(count)..].join("\n")
 }
 
 impl Finished {
     /// One line, which ends with the hash of the trace.
-    pub fn summary(&self) -> String {
+    pub(super) fn summary(&self) -> String {
         let subject = match &self.job.scenario {
             Some(name) => name.clone(),
             None => format!("{:?}", Plan::of(&self.job).setup.topology),

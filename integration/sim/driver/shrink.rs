@@ -8,7 +8,7 @@ use crate::run::{Check, Job};
 
 /// Leaves out one fault after another, for as long as the same check fails. The other faults keep their times, but the
 /// schedule changes, so a fault may stay only because it leads to the right race.
-pub fn fewest_faults(job: &Job, check: Check) -> io::Result<Job> {
+pub(super) fn fewest_faults(job: &Job, check: Check) -> io::Result<Job> {
     let mut smallest = job.clone();
     loop {
         let mut kept: Vec<usize> = Plan::of(&smallest).events.iter().map(|event| event.number).collect();

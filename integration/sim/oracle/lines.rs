@@ -16,7 +16,7 @@ use crate::cluster::Topology;
 /// How long after a save its truncation may be durable while its writes are not.
 const UNSYNCED_TIME: Duration = Duration::from_secs(60);
 
-pub struct Addition {
+pub(crate) struct Addition {
     pub path: String,
     pub line: String,
     pub attempt: Attempt,
@@ -25,7 +25,7 @@ pub struct Addition {
 }
 
 /// A save of a whole file.
-pub struct Rewrite {
+pub(crate) struct Rewrite {
     /// When the editor began to read the file.
     pub read: Duration,
     /// All that it saves.
@@ -38,16 +38,16 @@ pub struct Rewrite {
 }
 
 #[derive(Default)]
-pub struct Lines(pub Vec<Addition>);
+pub(crate) struct Lines(pub Vec<Addition>);
 
 impl Lines {
     /// The lines that must be in the file, in a conflict copy, or among the rejected changes.
-    pub fn required<'a>(&'a self, timeline: &'a Timeline) -> impl Iterator<Item = &'a Addition> {
+    pub(crate) fn required<'a>(&'a self, timeline: &'a Timeline) -> impl Iterator<Item = &'a Addition> {
         self.0.iter().filter(|added| added.attempt.is_acknowledged(timeline) && !self.may_be_lost(added, timeline))
     }
 
     /// Whether a member has saved the file of a line without it, after it was added.
-    pub fn is_overwritten_by(&self, member: usize, added: &Addition, timeline: &Timeline) -> bool {
+    pub(crate) fn is_overwritten_by(&self, member: usize, added: &Addition, timeline: &Timeline) -> bool {
         let mut saves = self.0.iter().filter(|other| other.path == added.path).filter_map(SaveOf::new);
         saves.any(|save| {
             save.attempt.member == member
@@ -106,7 +106,7 @@ impl SaveOf<'_> {
 }
 
 /// The lines of a file. A file of rejected writes has holes.
-pub fn lines_of(bytes: &[u8]) -> impl Iterator<Item = String> {
+pub(crate) fn lines_of(bytes: &[u8]) -> impl Iterator<Item = String> {
     let lines = bytes.split(|byte| matches!(byte, b'\n' | 0)).filter(|line| !line.is_empty());
     lines.map(|line| String::from_utf8_lossy(line).into_owned())
 }

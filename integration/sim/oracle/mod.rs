@@ -2,9 +2,9 @@
 //!
 //! It never looks at a member. Whatever a member shows, the oracle says whether the promises allow it.
 
-pub mod lines;
-pub mod timeline;
-pub mod versions;
+pub(crate) mod lines;
+pub(crate) mod timeline;
+pub(crate) mod versions;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use self::versions::Versions;
 use crate::cluster::Topology;
 use crate::cluster::files::Tree;
 
-pub struct Oracle {
+pub(crate) struct Oracle {
     pub timeline: Timeline,
     /// The files that only one member changes.
     pub versions: Versions,
@@ -32,7 +32,7 @@ pub struct Oracle {
 
 /// A snapshot of a member's own directory.
 #[derive(Clone)]
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     pub member: usize,
     pub taken: Duration,
     pub files: Tree,
@@ -42,7 +42,7 @@ pub struct Snapshot {
 
 /// One attempt of a program to change a file.
 #[derive(Clone, Copy, Debug)]
-pub struct Attempt {
+pub(crate) struct Attempt {
     pub member: usize,
     pub began: Duration,
     /// `None` while it runs, and for ever if its daemon has ended meanwhile.
@@ -52,7 +52,7 @@ pub struct Attempt {
 }
 
 impl Oracle {
-    pub fn new(topology: Topology) -> Oracle {
+    pub(crate) fn new(topology: Topology) -> Oracle {
         Oracle {
             timeline: Timeline::new(topology),
             versions: Versions::default(),
@@ -66,30 +66,30 @@ impl Oracle {
     }
 
     /// A number that no other call returns.
-    pub fn next_serial(&mut self) -> u64 {
+    pub(crate) fn next_serial(&mut self) -> u64 {
         self.serial += 1;
         self.serial
     }
 }
 
 impl Attempt {
-    pub fn begin(member: usize, syncs: bool) -> Attempt {
+    pub(crate) fn begin(member: usize, syncs: bool) -> Attempt {
         Attempt { member, began: nexus_sim_os::now(), ended: None, has_succeeded: false, syncs }
     }
 
-    pub fn end(&mut self, has_succeeded: bool) {
+    pub(crate) fn end(&mut self, has_succeeded: bool) {
         self.ended = Some(nexus_sim_os::now());
         self.has_succeeded = has_succeeded;
     }
 
     /// Whether invariants I1 and I2 promise that it lasts. In a strong zone, a close waits for a quorum as an fsync does.
-    pub fn is_acknowledged(&self, timeline: &Timeline) -> bool {
+    pub(crate) fn is_acknowledged(&self, timeline: &Timeline) -> bool {
         let is_durable = self.syncs || timeline.topology == Topology::Strong;
         self.has_succeeded && (is_durable || timeline.first_power_loss(self.member, self.began).is_none())
     }
 
     /// When it returned or its daemon ended, unless it is still running.
-    pub fn last_moment(&self, timeline: &Timeline) -> Duration {
+    fn last_moment(&self, timeline: &Timeline) -> Duration {
         self.ended.or(timeline.first_end_of_daemon(self.member, self.began)).unwrap_or(Duration::MAX)
     }
 }

@@ -11,7 +11,7 @@ const RECOVERY_TIME: Duration = Duration::from_secs(130);
 /// S3 refuses the requests of a clock that is further off.
 const MAX_STORE_SKEW_SECONDS: i64 = 15 * 60;
 
-pub struct Timeline {
+pub(crate) struct Timeline {
     pub topology: Topology,
     periods: Vec<Period>,
 }
@@ -24,7 +24,7 @@ struct Period {
 
 /// What an operation needs in order to succeed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Need {
+pub(crate) enum Need {
     /// It replaces a whole file, which a member of an eventual zone can do on its own.
     OwnDisk,
     /// It frees space, which a full store must not prevent (I30).
@@ -33,17 +33,17 @@ pub enum Need {
 }
 
 impl Timeline {
-    pub fn new(topology: Topology) -> Timeline {
+    pub(super) fn new(topology: Topology) -> Timeline {
         Timeline { topology, periods: Vec::new() }
     }
 
     /// Returns the number to pass to [`Timeline::end`].
-    pub fn begin(&mut self, fault: Fault) -> usize {
+    pub(crate) fn begin(&mut self, fault: Fault) -> usize {
         self.periods.push(Period { fault, began: nexus_sim_os::now(), ended: None });
         self.periods.len() - 1
     }
 
-    pub fn end(&mut self, number: usize) {
+    pub(crate) fn end(&mut self, number: usize) {
         self.periods[number].ended = Some(nexus_sim_os::now());
     }
 
@@ -51,21 +51,21 @@ impl Timeline {
         self.periods.iter().find(|period| period.began >= since && is_wanted(period.fault)).map(|period| period.began)
     }
 
-    pub fn first_power_loss(&self, member: usize, since: Duration) -> Option<Duration> {
+    pub(super) fn first_power_loss(&self, member: usize, since: Duration) -> Option<Duration> {
         self.first_begin(since, |fault| fault == Fault::PowerLoss { host: member })
     }
 
-    pub fn first_end_of_daemon(&self, member: usize, since: Duration) -> Option<Duration> {
+    pub(super) fn first_end_of_daemon(&self, member: usize, since: Duration) -> Option<Duration> {
         self.first_begin(since, |fault| fault.ends_daemon() && fault.host() == Some(member))
     }
 
     /// When the store last lost an object, if it is missing now.
-    pub fn object_missing_since(&self) -> Option<Duration> {
+    pub(crate) fn object_missing_since(&self) -> Option<Duration> {
         let is_missing = |period: &&Period| matches!(period.fault, Fault::ObjectLost { .. }) && period.ended.is_none();
         self.periods.iter().rfind(is_missing).map(|period| period.began)
     }
 
-    pub fn has_had(&self, is_wanted: impl Fn(Fault) -> bool) -> bool {
+    pub(crate) fn has_had(&self, is_wanted: impl Fn(Fault) -> bool) -> bool {
         self.periods.iter().any(|period| is_wanted(period.fault))
     }
 
@@ -81,7 +81,7 @@ impl Timeline {
     }
 
     /// Whether the members have always been able to work together.
-    pub fn is_undisturbed(&self) -> bool {
+    pub(crate) fn is_undisturbed(&self) -> bool {
         !self.has_had(|fault| self.is_disruptive(fault))
     }
 
@@ -94,17 +94,17 @@ impl Timeline {
         self.periods.iter().filter(lasts).map(|period| period.fault)
     }
 
-    pub fn is_calm_since(&self, since: Duration) -> bool {
+    pub(crate) fn is_calm_since(&self, since: Duration) -> bool {
         !self.faults_since(since).any(|fault| self.is_disruptive(fault))
     }
 
     /// Whether any fault may show in `status`, as even a slow link does while content waits for it.
-    pub fn has_any_fault_since(&self, since: Duration) -> bool {
+    pub(crate) fn has_any_fault_since(&self, since: Duration) -> bool {
         self.faults_since(since).next().is_some()
     }
 
     /// Whether a fault is a reason for the failure of an operation that a member began at a time.
-    pub fn explains_failure(&self, member: usize, need: Need, began: Duration) -> bool {
+    pub(crate) fn explains_failure(&self, member: usize, need: Need, began: Duration) -> bool {
         let mut faults: Vec<Fault> = self.faults_since(began).filter(|fault| self.is_disruptive(*fault)).collect();
         match need {
             Need::OwnDisk if self.topology.is_eventual() => {

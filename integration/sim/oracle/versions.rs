@@ -16,7 +16,7 @@ use super::Attempt;
 use super::timeline::Timeline;
 use crate::cluster::files::Tree;
 
-pub struct Version {
+pub(crate) struct Version {
     /// `None` if the file is deleted.
     pub content: Option<Bytes>,
     pub attempt: Attempt,
@@ -28,43 +28,43 @@ pub struct Version {
 
 /// By path from the top directory. A file does not exist before its first version.
 #[derive(Default)]
-pub struct Versions(BTreeMap<String, Vec<Version>>);
+pub(crate) struct Versions(BTreeMap<String, Vec<Version>>);
 
 impl Version {
     /// From when every reader who is up to date must see this version or a later one.
-    pub fn settled(&self, timeline: &Timeline) -> Option<Duration> {
+    pub(crate) fn settled(&self, timeline: &Timeline) -> Option<Duration> {
         let is_shared = !timeline.topology.is_eventual() || self.is_committed;
         self.attempt.ended.filter(|_| is_shared && self.attempt.is_acknowledged(timeline))
     }
 }
 
 impl Versions {
-    pub fn push(&mut self, path: &str, version: Version) {
+    pub(crate) fn push(&mut self, path: &str, version: Version) {
         self.0.entry(path.to_owned()).or_default().push(version);
     }
 
-    pub fn last_mut(&mut self, path: &str) -> &mut Version {
+    pub(crate) fn last_mut(&mut self, path: &str) -> &mut Version {
         self.0.get_mut(path).and_then(|versions| versions.last_mut()).expect("the file has a version")
     }
 
     /// Records that all members have merged their work.
-    pub fn commit_all(&mut self) {
+    pub(crate) fn commit_all(&mut self) {
         for version in self.0.values_mut().flatten() {
             version.is_committed = true;
         }
     }
 
     /// All paths that begin with `prefix`.
-    pub fn paths(&self, prefix: &str) -> Vec<String> {
+    pub(crate) fn paths(&self, prefix: &str) -> Vec<String> {
         self.0.keys().filter(|path| path.starts_with(prefix)).cloned().collect()
     }
 
-    pub fn of(&self, path: &str) -> &[Version] {
+    pub(crate) fn of(&self, path: &str) -> &[Version] {
         self.0.get(path).map_or(&[], Vec::as_slice)
     }
 
     /// Whether a file may have had this content at some moment of a period.
-    pub fn allows(
+    pub(crate) fn allows(
         &self,
         path: &str,
         seen: Option<&Bytes>,
@@ -88,7 +88,7 @@ impl Versions {
 
     /// Checks that all files whose paths begin with `prefix` had the contents of `tree` at one moment of a period.
     /// Otherwise returns a description of the file that differs at the most promising moment.
-    pub fn check_state(
+    pub(crate) fn check_state(
         &self,
         prefix: &str,
         tree: &Tree,
@@ -115,13 +115,13 @@ impl Versions {
 
 /// A file whose content the oracle does not allow.
 #[derive(Debug)]
-pub struct Mismatch {
+pub(crate) struct Mismatch {
     path: String,
     seen: Option<Bytes>,
 }
 
 impl Mismatch {
-    pub fn new(path: &str, seen: Option<&Bytes>) -> Mismatch {
+    pub(crate) fn new(path: &str, seen: Option<&Bytes>) -> Mismatch {
         Mismatch { path: path.to_owned(), seen: seen.cloned() }
     }
 }
@@ -134,7 +134,7 @@ impl std::fmt::Display for Mismatch {
 }
 
 /// The size of a file's content, and its first line if that is text.
-pub fn describe(content: &[u8]) -> String {
+pub(crate) fn describe(content: &[u8]) -> String {
     let first_line = content.split(|byte| *byte == b'\n').next().filter(|line| line.is_ascii() && line.len() < 80);
     let beginning = first_line.map(|line| format!(" from \"{}\"", line.escape_ascii()));
     format!("{} bytes{}", content.len(), beginning.unwrap_or_default())

@@ -10,7 +10,7 @@ const FIRST_FD: i32 = 1 << 24;
 
 /// What a simulated descriptor refers to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Object {
+pub(crate) enum Object {
     Epoll(u64),
     /// An eventfd that only wakes its epoll instance.
     Waker(u64),
@@ -26,14 +26,14 @@ struct Descriptor {
 
 /// An object's registration with an epoll instance.
 #[derive(Clone, Copy)]
-pub struct Interest {
+pub(crate) struct Interest {
     pub epoll: u64,
     pub events: u32,
     pub token: u64,
 }
 
 #[derive(Default)]
-pub struct Descriptors {
+pub(crate) struct Descriptors {
     issued: i32,
     open: BTreeMap<i32, Descriptor>,
     interests: BTreeMap<Object, Interest>,
@@ -43,29 +43,29 @@ pub struct Descriptors {
     pub real: BTreeMap<i32, Host>,
 }
 
-pub fn is_simulated(fd: i32) -> bool {
+pub(crate) fn is_simulated(fd: i32) -> bool {
     fd >= FIRST_FD
 }
 
 impl Descriptors {
     /// An id for a new epoll instance or waker.
-    pub fn next_id(&self) -> u64 {
+    pub(crate) fn next_id(&self) -> u64 {
         self.issued as u64
     }
 
-    pub fn open(&mut self, host: Host, object: Object) -> usize {
+    pub(crate) fn open(&mut self, host: Host, object: Object) -> usize {
         let fd = FIRST_FD + self.issued;
         self.issued += 1;
         self.open.insert(fd, Descriptor { host, object });
         fd as usize
     }
 
-    pub fn get(&self, fd: i32) -> Option<Object> {
+    pub(crate) fn get(&self, fd: i32) -> Option<Object> {
         self.open.get(&fd).map(|descriptor| descriptor.object)
     }
 
     /// Returns the object, if this was its last descriptor.
-    pub fn close(&mut self, fd: i32) -> Option<Object> {
+    pub(crate) fn close(&mut self, fd: i32) -> Option<Object> {
         let object = self.open.remove(&fd)?.object;
         if self.open.values().any(|other| other.object == object) {
             return None;
@@ -77,20 +77,20 @@ impl Descriptors {
         Some(object)
     }
 
-    pub fn simulated_of(&self, host: Host) -> Vec<i32> {
+    pub(crate) fn simulated_of(&self, host: Host) -> Vec<i32> {
         self.open.iter().filter(|(_, descriptor)| descriptor.host == host).map(|(fd, _)| *fd).collect()
     }
 
-    pub fn watch(&mut self, object: Object, interest: Interest) {
+    pub(crate) fn watch(&mut self, object: Object, interest: Interest) {
         self.interests.insert(object, interest);
     }
 
-    pub fn unwatch(&mut self, object: Object) {
+    pub(crate) fn unwatch(&mut self, object: Object) {
         self.interests.remove(&object);
     }
 
     /// Returns the epoll instance that has to report the change.
-    pub fn mark_changed(&mut self, object: Object) -> Option<u64> {
+    pub(crate) fn mark_changed(&mut self, object: Object) -> Option<u64> {
         let epoll = self.interests.get(&object)?.epoll;
         let changed = self.changed.entry(epoll).or_default();
         if !changed.contains(&object) {
@@ -100,7 +100,7 @@ impl Descriptors {
     }
 
     /// The next changed object that an epoll instance still watches.
-    pub fn take_changed(&mut self, epoll: u64) -> Option<(Object, Interest)> {
+    pub(crate) fn take_changed(&mut self, epoll: u64) -> Option<(Object, Interest)> {
         loop {
             let object = self.changed.get_mut(&epoll)?.pop_front()?;
             if let Some(interest) = self.interests.get(&object).filter(|interest| interest.epoll == epoll) {

@@ -16,9 +16,9 @@ use fastrand::Rng;
 
 use crate::linux;
 
-pub const PAGE_BYTES: u64 = 4096;
+pub(crate) const PAGE_BYTES: u64 = 4096;
 
-pub struct Disk {
+pub(crate) struct Disk {
     pub directory: PathBuf,
     /// Linux's device number, which differs between runs.
     pub device: u64,
@@ -36,7 +36,7 @@ struct Unsynced {
 }
 
 impl Disk {
-    pub fn mount(directory: PathBuf, size_bytes: u64) -> io::Result<Disk> {
+    pub(crate) fn mount(directory: PathBuf, size_bytes: u64) -> io::Result<Disk> {
         fs::create_dir(&directory)?;
         linux::mount_tmpfs(&directory, size_bytes)?;
         Ok(Disk {
@@ -49,7 +49,7 @@ impl Disk {
     }
 
     /// Leaves only `free_bytes`, as if another program had taken the rest. `None` gives that space back.
-    pub fn limit_free_space(&self, free_bytes: Option<u64>) -> io::Result<()> {
+    pub(crate) fn limit_free_space(&self, free_bytes: Option<u64>) -> io::Result<()> {
         let size_bytes = match free_bytes {
             // A size of zero would mean no limit.
             Some(free_bytes) => (linux::used_bytes(&self.directory)? + free_bytes).clamp(PAGE_BYTES, self.size_bytes),
@@ -58,12 +58,12 @@ impl Disk {
         linux::resize_tmpfs(&self.directory, size_bytes)
     }
 
-    pub fn modified(&self, inode: u64) -> Option<Duration> {
+    pub(crate) fn modified(&self, inode: u64) -> Option<Duration> {
         self.modified.get(&inode).copied()
     }
 
     /// Records that a range of an open file is about to change, at the time `wall_time`.
-    pub fn before_change(&mut self, fd: i32, file: &libc::stat, range: Range<u64>, wall_time: Duration) {
+    pub(crate) fn before_change(&mut self, fd: i32, file: &libc::stat, range: Range<u64>, wall_time: Duration) {
         self.modified.insert(file.st_ino, wall_time);
         let synced = Unsynced { synced_bytes: file.st_size as u64, pages: BTreeMap::new() };
         let unsynced = self.unsynced.entry(file.st_ino).or_insert(synced);
@@ -80,7 +80,7 @@ impl Disk {
         }
     }
 
-    pub fn truncated(&mut self, inode: u64, size_bytes: u64) {
+    pub(crate) fn truncated(&mut self, inode: u64, size_bytes: u64) {
         if let Some(unsynced) = self.unsynced.get_mut(&inode) {
             unsynced.synced_bytes = unsynced.synced_bytes.min(size_bytes);
             unsynced.pages.split_off(&size_bytes);
@@ -88,14 +88,14 @@ impl Disk {
     }
 
     /// Makes a file durable, or with `None` all files.
-    pub fn sync(&mut self, inode: Option<u64>) {
+    pub(crate) fn sync(&mut self, inode: Option<u64>) {
         match inode {
             Some(inode) => drop(self.unsynced.remove(&inode)),
             None => self.unsynced.clear(),
         }
     }
 
-    pub fn lose_power(&mut self, random: &mut Rng) -> io::Result<()> {
+    pub(crate) fn lose_power(&mut self, random: &mut Rng) -> io::Result<()> {
         let mut paths = BTreeMap::new();
         find_files(&self.directory, &mut paths)?;
         for (inode, unsynced) in std::mem::take(&mut self.unsynced) {

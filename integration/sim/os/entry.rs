@@ -116,7 +116,7 @@ unsafe extern "C" fn sched_getaffinity(thread: usize, size: usize, set: *mut u8)
 }
 
 /// Fails unless crates that look libc's functions up at run time find the simulator's.
-pub fn check_interposed() -> io::Result<()> {
+pub(crate) fn check_interposed() -> io::Result<()> {
     // SAFETY: the name is a C string.
     let found = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"getrandom".as_ptr()) };
     if found == linux::original(c"getrandom") {
@@ -126,7 +126,7 @@ pub fn check_interposed() -> io::Result<()> {
 }
 
 /// Sends the system calls that the calling thread makes outside shared libraries to the simulator.
-pub fn trap_direct_calls() -> io::Result<()> {
+pub(crate) fn trap_direct_calls() -> io::Result<()> {
     // SAFETY: the handler has the signature that SA_SIGINFO requires, and the selector may be null.
     unsafe {
         let mut action: libc::sigaction = mem::zeroed();

@@ -14,7 +14,7 @@ use crate::scheduler::{Event, ThreadId};
 use crate::{linux, threads};
 
 /// The wall clock at the start, since the Unix epoch.
-pub const EPOCH: Duration = Duration::from_secs(1_800_000_000);
+pub(crate) const EPOCH: Duration = Duration::from_secs(1_800_000_000);
 /// The monotonic clock at the start.
 const UPTIME: Duration = Duration::from_secs(100_000);
 
@@ -34,7 +34,7 @@ pub struct HostSettings {
 
 /// How a host's clocks differ from the simulation's.
 #[derive(Default)]
-pub struct Clock {
+pub(crate) struct Clock {
     wall_offset_seconds: i64,
     /// The time for which the monotonic clock has stood still.
     slept: Duration,
@@ -43,7 +43,7 @@ pub struct Clock {
 
 impl Clock {
     /// Reads one of Linux's clocks at the simulated time `now`.
-    pub fn read(&self, clock: libc::clockid_t, now: Duration) -> Duration {
+    pub(crate) fn read(&self, clock: libc::clockid_t, now: Duration) -> Duration {
         match clock {
             libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => {
                 Duration::from_secs(EPOCH.as_secs().saturating_add_signed(self.wall_offset_seconds)) + now

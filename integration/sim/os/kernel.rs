@@ -15,12 +15,12 @@ use crate::scheduler::{Event, Scheduler};
 use crate::threads::{self, Turn};
 
 /// What a switch of threads or a reading of the clock costs, so that polling ends. Other work takes no time.
-pub const STEP: Duration = Duration::from_micros(1);
+pub(crate) const STEP: Duration = Duration::from_micros(1);
 
 /// Only the thread with the turn locks it, so it is never contended.
 static KERNEL: Mutex<Option<Kernel>> = Mutex::new(None);
 
-pub struct Kernel {
+pub(crate) struct Kernel {
     pub scheduler: Scheduler,
     pub network: Network,
     pub descriptors: Descriptors,
@@ -31,7 +31,7 @@ pub struct Kernel {
 }
 
 /// What a host has besides its threads and its link.
-pub struct Machine {
+pub(crate) struct Machine {
     pub name: String,
     pub clock: Clock,
     pub disk: Option<Disk>,
@@ -39,23 +39,23 @@ pub struct Machine {
 
 /// A hash of everything that has happened.
 #[derive(Default)]
-pub struct Trace(u64);
+pub(crate) struct Trace(u64);
 
 impl Trace {
-    pub fn add(&mut self, value: u64) {
+    fn add(&mut self, value: u64) {
         self.0 = (self.0.rotate_left(23) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }
 
-    pub fn add_bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn add_bytes(&mut self, bytes: &[u8]) {
         self.add(u64::from(crc32c::crc32c(bytes)));
     }
 
-    pub fn hash(&self) -> u64 {
+    pub(crate) fn hash(&self) -> u64 {
         self.0
     }
 }
 
-pub fn install(settings: Settings) {
+pub(crate) fn install(settings: Settings) {
     let mut random = Rng::with_seed(settings.seed);
     let director = Machine { name: "sim".to_owned(), clock: Clock::default(), disk: None };
     *KERNEL.lock().expect("nothing has used the kernel") = Some(Kernel {
@@ -69,7 +69,7 @@ pub fn install(settings: Settings) {
 }
 
 /// Runs `work` on the kernel. Its own system calls go to Linux, and it must not pass the turn on.
-pub fn with<T>(work: impl FnOnce(&mut Kernel) -> T) -> T {
+pub(crate) fn with<T>(work: impl FnOnce(&mut Kernel) -> T) -> T {
     threads::outside_simulation(|| {
         let mut kernel = KERNEL.try_lock().expect("only one thread is in the kernel");
         work(kernel.as_mut().expect("the simulation has started"))
@@ -77,24 +77,24 @@ pub fn with<T>(work: impl FnOnce(&mut Kernel) -> T) -> T {
 }
 
 impl Kernel {
-    pub fn machine(&mut self, host: Host) -> &mut Machine {
+    pub(crate) fn machine(&mut self, host: Host) -> &mut Machine {
         self.machines.get_mut(&host).expect("the host exists")
     }
 
     /// The disk that Linux knows by this device number.
-    pub fn disk_at(&mut self, device: u64) -> Option<&mut Disk> {
+    pub(crate) fn disk_at(&mut self, device: u64) -> Option<&mut Disk> {
         self.machines.values_mut().filter_map(|machine| machine.disk.as_mut()).find(|disk| disk.device == device)
     }
 
     /// Tells the epoll instance that watches an object, if any, that its state has changed.
-    pub fn notify(&mut self, object: Object) {
+    pub(crate) fn notify(&mut self, object: Object) {
         if let Some(epoll) = self.descriptors.mark_changed(object) {
             self.scheduler.wake(Event::Epoll(epoll), usize::MAX);
         }
     }
 
     /// Chooses the thread that runs next, and advances the clock for as long as none can.
-    pub fn next_turn(&mut self) -> &'static Turn {
+    pub(crate) fn next_turn(&mut self) -> &'static Turn {
         self.scheduler.now += STEP;
         loop {
             self.network.advance(self.scheduler.now);

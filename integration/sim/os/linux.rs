@@ -10,20 +10,20 @@ use std::time::Duration;
 use std::{fs, io, mem, ptr};
 
 /// The arguments of a system call, as its registers hold them.
-pub type Arguments = [usize; 6];
+pub(crate) type Arguments = [usize; 6];
 
 /// A Linux error number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Errno(pub i32);
+pub(crate) struct Errno(pub i32);
 
 /// The result of a system call.
-pub type Returned = Result<usize, Errno>;
+pub(crate) type Returned = Result<usize, Errno>;
 
 /// The number of inodes of each tmpfs, which would otherwise depend on the machine's memory.
 const INODES: u64 = 1 << 20;
 
 /// Finds libc's own definition of a function that this crate replaces.
-pub fn original(name: &CStr) -> *mut c_void {
+pub(crate) fn original(name: &CStr) -> *mut c_void {
     // SAFETY: the name is a C string.
     unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr()) }
 }
@@ -33,7 +33,7 @@ pub fn original(name: &CStr) -> *mut c_void {
 /// # Safety
 ///
 /// The arguments must be valid for that call.
-pub unsafe fn call(number: c_long, [a, b, c, d, e, f]: Arguments) -> Returned {
+pub(crate) unsafe fn call(number: c_long, [a, b, c, d, e, f]: Arguments) -> Returned {
     // Not a `OnceLock`, whose futex would lead back here.
     static SYSCALL: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
     if SYSCALL.load(Ordering::Relaxed).is_null() {
@@ -47,7 +47,7 @@ pub unsafe fn call(number: c_long, [a, b, c, d, e, f]: Arguments) -> Returned {
 }
 
 /// The attributes of an open file.
-pub fn stat(fd: i32) -> Result<libc::stat, Errno> {
+pub(crate) fn stat(fd: i32) -> Result<libc::stat, Errno> {
     // SAFETY: the structure consists of integers, and the call fills it.
     unsafe {
         let mut status: libc::stat = mem::zeroed();
@@ -57,7 +57,7 @@ pub fn stat(fd: i32) -> Result<libc::stat, Errno> {
 }
 
 /// Where the next write(2) to a file of `size` bytes begins.
-pub fn write_position(fd: i32, size: u64) -> Result<u64, Errno> {
+pub(crate) fn write_position(fd: i32, size: u64) -> Result<u64, Errno> {
     // SAFETY: neither call takes a pointer.
     unsafe {
         if call(libc::SYS_fcntl, [fd as usize, libc::F_GETFL as usize, 0, 0, 0, 0])? & libc::O_APPEND as usize != 0 {
@@ -68,13 +68,13 @@ pub fn write_position(fd: i32, size: u64) -> Result<u64, Errno> {
 }
 
 /// Reads from a file. Fails if it is open only for writing.
-pub fn read_at(fd: i32, buffer: &mut [u8], offset: u64) -> Returned {
+pub(crate) fn read_at(fd: i32, buffer: &mut [u8], offset: u64) -> Returned {
     // SAFETY: the call writes at most the buffer's length.
     unsafe { call(libc::SYS_pread64, [fd as usize, buffer.as_mut_ptr() as usize, buffer.len(), offset as usize, 0, 0]) }
 }
 
 /// Closes a descriptor of a thread that will never run again.
-pub fn close_abandoned(fd: i32) {
+pub(crate) fn close_abandoned(fd: i32) {
     // SAFETY: its owner cannot use it any more. A mapping of the file would keep the lock, so that is released first.
     unsafe {
         let _ = call(libc::SYS_flock, [fd as usize, libc::LOCK_UN as usize, 0, 0, 0, 0]);
@@ -83,7 +83,7 @@ pub fn close_abandoned(fd: i32) {
 }
 
 /// The bytes that are in use on the file system of a directory.
-pub fn used_bytes(directory: &Path) -> io::Result<u64> {
+pub(crate) fn used_bytes(directory: &Path) -> io::Result<u64> {
     let directory = CString::new(directory.as_os_str().as_bytes())?;
     // SAFETY: the structure consists of integers, and the call fills it.
     let status = unsafe {
@@ -95,12 +95,12 @@ pub fn used_bytes(directory: &Path) -> io::Result<u64> {
 }
 
 /// Mounts an empty tmpfs.
-pub fn mount_tmpfs(directory: &Path, size_bytes: u64) -> io::Result<()> {
+pub(crate) fn mount_tmpfs(directory: &Path, size_bytes: u64) -> io::Result<()> {
     mount(directory, 0, &format!("size={size_bytes},nr_inodes={INODES},huge=never"))
 }
 
 /// Changes the size of a tmpfs, to no less than it holds.
-pub fn resize_tmpfs(directory: &Path, size_bytes: u64) -> io::Result<()> {
+pub(crate) fn resize_tmpfs(directory: &Path, size_bytes: u64) -> io::Result<()> {
     mount(directory, libc::MS_REMOUNT, &format!("size={size_bytes}"))
 }
 
@@ -114,7 +114,7 @@ fn mount(directory: &Path, flags: libc::c_ulong, options: &str) -> io::Result<()
 
 /// Leaves the process as root of an empty directory tree, without a network, so that nothing of the machine can affect
 /// a run, and no run can affect the machine.
-pub fn isolate(real_time_limit: Duration) -> io::Result<()> {
+pub(crate) fn isolate(real_time_limit: Duration) -> io::Result<()> {
     // SAFETY: these calls take no pointers.
     let (user, group) = unsafe {
         libc::alarm(real_time_limit.as_secs() as u32);
@@ -172,13 +172,13 @@ pub fn set_environment(name: &str, value: &str) {
     unsafe { std::env::set_var(name, value) }
 }
 
-pub fn exit(status: i32) -> ! {
+pub(crate) fn exit(status: i32) -> ! {
     // SAFETY: the call takes no pointer.
     unsafe { libc::_exit(status) }
 }
 
 /// Turns libc's result into an error that names the call.
-pub fn check(name: &str, result: i32) -> io::Result<()> {
+pub(crate) fn check(name: &str, result: i32) -> io::Result<()> {
     if result >= 0 {
         return Ok(());
     }

@@ -55,7 +55,7 @@ impl Default for Link {
 
 /// The state of a host's link.
 #[derive(Default)]
-pub struct Interface {
+pub(crate) struct Interface {
     pub link: Link,
     /// Whether the host is off or suspended.
     pub is_down: bool,
@@ -72,7 +72,7 @@ pub struct Interface {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct SocketId(u64);
+pub(crate) struct SocketId(u64);
 
 enum State {
     New,
@@ -105,7 +105,7 @@ struct Packet {
     payload: Payload,
 }
 
-pub struct Socket {
+pub(crate) struct Socket {
     pub local: SocketAddrV4,
     pub remote: Option<SocketAddrV4>,
     /// `TCP_NOTSENT_LOWAT`.
@@ -139,7 +139,7 @@ enum Timer {
     Connect(SocketId),
 }
 
-pub struct Network {
+pub(crate) struct Network {
     now: Duration,
     buffer_bytes: usize,
     interfaces: BTreeMap<Host, Interface>,
@@ -153,7 +153,7 @@ pub struct Network {
 
 /// The operations of programs. All sockets are non-blocking.
 impl Network {
-    pub fn new(buffer_bytes: usize) -> Network {
+    pub(crate) fn new(buffer_bytes: usize) -> Network {
         Network {
             now: Duration::ZERO,
             buffer_bytes,
@@ -165,15 +165,15 @@ impl Network {
         }
     }
 
-    pub fn interface(&mut self, host: Host) -> &mut Interface {
+    pub(crate) fn interface(&mut self, host: Host) -> &mut Interface {
         self.interfaces.entry(host).or_default()
     }
 
-    pub fn socket(&mut self, id: SocketId) -> &mut Socket {
+    pub(crate) fn socket(&mut self, id: SocketId) -> &mut Socket {
         self.sockets.get_mut(&id).expect("the socket exists")
     }
 
-    pub fn create(&mut self, host: Host) -> SocketId {
+    pub(crate) fn create(&mut self, host: Host) -> SocketId {
         self.serial += 1;
         let socket = Socket {
             local: SocketAddrV4::new(host.address(), 0),
@@ -199,7 +199,7 @@ impl Network {
     }
 
     /// Binds a socket to a port of its host, or to a new one for port 0.
-    pub fn bind(&mut self, id: SocketId, mut port: u16) -> Returned {
+    pub(crate) fn bind(&mut self, id: SocketId, mut port: u16) -> Returned {
         let host = self.socket(id).host;
         if port == 0 {
             let interface = self.interface(host);
@@ -212,16 +212,16 @@ impl Network {
         Ok(0)
     }
 
-    pub fn listen(&mut self, id: SocketId) {
+    pub(crate) fn listen(&mut self, id: SocketId) {
         self.socket(id).state = State::Listening(VecDeque::new());
     }
 
-    pub fn accept(&mut self, id: SocketId) -> Result<SocketId, Errno> {
+    pub(crate) fn accept(&mut self, id: SocketId) -> Result<SocketId, Errno> {
         let State::Listening(waiting) = &mut self.socket(id).state else { return Err(Errno(libc::EINVAL)) };
         waiting.pop_front().ok_or(Errno(libc::EAGAIN))
     }
 
-    pub fn connect(&mut self, id: SocketId, mut remote: SocketAddrV4) -> Returned {
+    pub(crate) fn connect(&mut self, id: SocketId, mut remote: SocketAddrV4) -> Returned {
         if *remote.ip() == Ipv4Addr::LOCALHOST {
             remote.set_ip(*self.socket(id).local.ip());
         }
@@ -238,11 +238,11 @@ impl Network {
     }
 
     /// `SO_ERROR`.
-    pub fn error(&mut self, id: SocketId) -> Option<Errno> {
+    pub(crate) fn error(&mut self, id: SocketId) -> Option<Errno> {
         if let State::Failed(errno) = self.socket(id).state { Some(errno) } else { None }
     }
 
-    pub fn write(&mut self, id: SocketId, parts: &[&[u8]]) -> Returned {
+    pub(crate) fn write(&mut self, id: SocketId, parts: &[&[u8]]) -> Returned {
         let buffer_bytes = self.buffer_bytes;
         let socket = self.socket(id);
         match socket.state {
@@ -268,7 +268,7 @@ impl Network {
     }
 
     /// Copies received bytes, and leaves them in the socket.
-    pub fn peek(&mut self, id: SocketId, buffer: &mut [u8]) -> Returned {
+    pub(crate) fn peek(&mut self, id: SocketId, buffer: &mut [u8]) -> Returned {
         let socket = self.socket(id);
         if socket.received.is_empty() {
             return match socket.state {
@@ -284,7 +284,7 @@ impl Network {
         Ok(size)
     }
 
-    pub fn read(&mut self, id: SocketId, buffer: &mut [u8]) -> Returned {
+    pub(crate) fn read(&mut self, id: SocketId, buffer: &mut [u8]) -> Returned {
         let size = self.peek(id, buffer)?;
         let socket = self.socket(id);
         socket.received.drain(..size);
@@ -295,7 +295,7 @@ impl Network {
         Ok(size)
     }
 
-    pub fn shut_down(&mut self, id: SocketId) {
+    pub(crate) fn shut_down(&mut self, id: SocketId) {
         let socket = self.socket(id);
         if matches!(socket.state, State::Open) && socket.shutdown == Shutdown::No {
             socket.shutdown = Shutdown::Pending;
@@ -303,7 +303,7 @@ impl Network {
         }
     }
 
-    pub fn close(&mut self, id: SocketId) {
+    pub(crate) fn close(&mut self, id: SocketId) {
         let socket = self.socket(id);
         socket.is_closed = true;
         match &mut socket.state {
@@ -324,7 +324,7 @@ impl Network {
     }
 
     /// The epoll events that are true of a socket.
-    pub fn readiness(&mut self, id: SocketId) -> u32 {
+    pub(crate) fn readiness(&mut self, id: SocketId) -> u32 {
         let buffer_bytes = self.buffer_bytes;
         let socket = self.socket(id);
         let mut events = 0;
@@ -344,7 +344,7 @@ impl Network {
     }
 
     /// Resets all connections of a host at both ends, as a router that restarts does.
-    pub fn break_connections(&mut self, host: Host) {
+    pub(crate) fn break_connections(&mut self, host: Host) {
         let is_affected = |socket: &Socket| socket.host == host || socket.remote_host() == Some(host);
         let affected = self.sockets.iter().filter(|(_, socket)| is_affected(socket) && socket.peer.is_some());
         for id in affected.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -353,23 +353,23 @@ impl Network {
     }
 
     /// Forgets all sockets of a host without telling their peers.
-    pub fn lose_sockets(&mut self, host: Host) {
+    pub(crate) fn lose_sockets(&mut self, host: Host) {
         self.sockets.retain(|_, socket| socket.host != host);
     }
 }
 
 /// The movement of packets.
 impl Network {
-    pub fn next_deadline(&self) -> Option<Duration> {
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
         self.timers.first_key_value().map(|((time, _), _)| *time)
     }
 
-    pub fn take_changed(&mut self) -> Option<SocketId> {
+    pub(crate) fn take_changed(&mut self) -> Option<SocketId> {
         self.changed.pop_front()
     }
 
     /// Does all that is due.
-    pub fn advance(&mut self, now: Duration) {
+    pub(crate) fn advance(&mut self, now: Duration) {
         self.now = now;
         while let Some(first) = self.timers.first_entry()
             && first.key().0 <= now

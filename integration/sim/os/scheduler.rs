@@ -11,11 +11,11 @@ use crate::threads::Turn;
 
 /// A simulated thread. Ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct ThreadId(pub u64);
+pub(crate) struct ThreadId(pub u64);
 
 /// What a thread can wait for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Event {
+pub(crate) enum Event {
     /// A wake of the futex at this address.
     Futex(usize),
     /// News for the epoll instance with this id.
@@ -35,7 +35,7 @@ struct Thread {
     has_timed_out: bool,
 }
 
-pub struct Scheduler {
+pub(crate) struct Scheduler {
     pub now: Duration,
     settings: Settings,
     random: Rng,
@@ -50,7 +50,7 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    pub fn new(settings: Settings, random: Rng) -> Scheduler {
+    pub(crate) fn new(settings: Settings, random: Rng) -> Scheduler {
         Scheduler {
             now: Duration::ZERO,
             settings,
@@ -68,7 +68,7 @@ impl Scheduler {
         self.threads.get_mut(&id).expect("the thread is alive")
     }
 
-    pub fn add_thread(&mut self, host: Host) -> ThreadId {
+    pub(crate) fn add_thread(&mut self, host: Host) -> ThreadId {
         let id = self.next_thread_id();
         self.next_id += 1;
         let thread = Thread {
@@ -85,55 +85,55 @@ impl Scheduler {
         id
     }
 
-    pub fn next_thread_id(&self) -> ThreadId {
+    pub(crate) fn next_thread_id(&self) -> ThreadId {
         ThreadId(self.next_id)
     }
 
-    pub fn add_child(&mut self, parent: ThreadId) -> ThreadId {
+    pub(crate) fn add_child(&mut self, parent: ThreadId) -> ThreadId {
         let parent = self.thread(parent);
         let host = std::mem::replace(&mut parent.host_of_children, parent.host);
         self.add_thread(host)
     }
 
     /// Gives the next thread that `parent` starts to another host.
-    pub fn place_next_child(&mut self, parent: ThreadId, host: Host) {
+    pub(crate) fn place_next_child(&mut self, parent: ThreadId, host: Host) {
         self.thread(parent).host_of_children = host;
     }
 
     /// Forgets a thread, which therefore never gets the turn again.
-    pub fn remove_thread(&mut self, id: ThreadId) {
+    pub(crate) fn remove_thread(&mut self, id: ThreadId) {
         self.stop_waiting(id);
         self.ready.retain(|other| *other != id);
         self.threads.remove(&id);
         self.wake(Event::Exit(id), usize::MAX);
     }
 
-    pub fn is_alive(&self, id: ThreadId) -> bool {
+    pub(crate) fn is_alive(&self, id: ThreadId) -> bool {
         self.threads.contains_key(&id)
     }
 
-    pub fn host_of(&self, id: ThreadId) -> Host {
+    pub(crate) fn host_of(&self, id: ThreadId) -> Host {
         self.threads[&id].host
     }
 
-    pub fn turn_of(&self, id: ThreadId) -> &'static Turn {
+    pub(crate) fn turn_of(&self, id: ThreadId) -> &'static Turn {
         self.threads[&id].turn
     }
 
-    pub fn has_timed_out(&self, id: ThreadId) -> bool {
+    pub(crate) fn has_timed_out(&self, id: ThreadId) -> bool {
         self.threads[&id].has_timed_out
     }
 
-    pub fn set_handle(&mut self, id: ThreadId, handle: libc::pthread_t) {
+    pub(crate) fn set_handle(&mut self, id: ThreadId, handle: libc::pthread_t) {
         self.thread(id).handle = Some(handle);
     }
 
-    pub fn find_by_handle(&self, handle: libc::pthread_t) -> Option<ThreadId> {
+    pub(crate) fn find_by_handle(&self, handle: libc::pthread_t) -> Option<ThreadId> {
         self.threads.iter().find(|(_, thread)| thread.handle == Some(handle)).map(|(id, _)| *id)
     }
 
     /// Makes the running thread wait.
-    pub fn block(&mut self, id: ThreadId, event: Option<Event>, deadline: Option<Duration>) {
+    pub(crate) fn block(&mut self, id: ThreadId, event: Option<Event>, deadline: Option<Duration>) {
         let thread = self.thread(id);
         thread.event = event;
         thread.deadline = deadline;
@@ -161,7 +161,7 @@ impl Scheduler {
     }
 
     /// Wakes up to `limit` waiters, chosen at random. Returns their number.
-    pub fn wake(&mut self, event: Event, limit: usize) -> usize {
+    pub(crate) fn wake(&mut self, event: Event, limit: usize) -> usize {
         let mut woken = 0;
         while woken < limit
             && let Some(waiters) = self.waiters.get(&event)
@@ -174,12 +174,12 @@ impl Scheduler {
         woken
     }
 
-    pub fn next_deadline(&self) -> Option<Duration> {
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
     /// Chooses one of the threads that can run now.
-    pub fn choose(&mut self) -> Option<ThreadId> {
+    pub(crate) fn choose(&mut self) -> Option<ThreadId> {
         while let Some(&(deadline, id)) = self.deadlines.first()
             && deadline <= self.now
         {
@@ -198,7 +198,7 @@ impl Scheduler {
     }
 
     /// Decides whether the running thread loses the turn, and if so for how long at least.
-    pub fn draw_preemption(&mut self) -> Option<Duration> {
+    pub(crate) fn draw_preemption(&mut self) -> Option<Duration> {
         if self.random.u32(..self.settings.preempt_one_in) != 0 {
             return None;
         }
@@ -206,7 +206,7 @@ impl Scheduler {
         Some(if stalls { self.settings.max_stall.mul_f64(self.random.f64()) } else { Duration::ZERO })
     }
 
-    pub fn draw_sync_time(&mut self) -> Duration {
+    pub(crate) fn draw_sync_time(&mut self) -> Duration {
         self.settings.max_sync_time.mul_f64(self.random.f64())
     }
 
@@ -214,20 +214,20 @@ impl Scheduler {
         self.threads.iter().filter(|(_, thread)| thread.host == host).map(|(id, _)| *id).collect()
     }
 
-    pub fn kill(&mut self, host: Host) {
+    pub(crate) fn kill(&mut self, host: Host) {
         self.suspended.remove(&host);
         for id in self.threads_of(host) {
             self.remove_thread(id);
         }
     }
 
-    pub fn suspend(&mut self, host: Host) {
+    pub(crate) fn suspend(&mut self, host: Host) {
         self.suspended.insert(host, Vec::new());
         self.deadlines.retain(|(_, id)| self.threads[id].host != host);
     }
 
     /// Lets a host's threads run again. Their deadlines move, since the monotonic clock has stood still.
-    pub fn resume(&mut self, host: Host, slept: Duration) {
+    pub(crate) fn resume(&mut self, host: Host, slept: Duration) {
         self.ready.extend(self.suspended.remove(&host).unwrap_or_default());
         for id in self.threads_of(host) {
             if let Some(deadline) = &mut self.thread(id).deadline {

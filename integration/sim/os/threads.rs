@@ -30,12 +30,12 @@ static EXIT_KEY: AtomicU32 = AtomicU32::new(0);
 static EXITING: AtomicUsize = AtomicUsize::new(0);
 
 /// The calling thread, if its calls are simulated.
-pub fn current() -> Option<ThreadId> {
+pub(crate) fn current() -> Option<ThreadId> {
     CURRENT.get()
 }
 
 /// Runs `work` with its system calls going to Linux.
-pub fn outside_simulation<T>(work: impl FnOnce() -> T) -> T {
+pub(crate) fn outside_simulation<T>(work: impl FnOnce() -> T) -> T {
     let thread = CURRENT.take();
     let result = work();
     CURRENT.set(thread);
@@ -45,7 +45,7 @@ pub fn outside_simulation<T>(work: impl FnOnce() -> T) -> T {
 /// The real futex on which a thread waits for its turn. It is never freed, because the thread that gives the turn
 /// may still be using it when the other one has exited.
 #[derive(Default)]
-pub struct Turn(AtomicU32);
+pub(crate) struct Turn(AtomicU32);
 
 impl Turn {
     fn give(&self) {
@@ -88,26 +88,26 @@ fn pass_turn(this: ThreadId) {
 }
 
 /// Waits for an event or a deadline, whichever comes first. Returns whether it was the event.
-pub fn wait(this: ThreadId, event: Option<Event>, deadline: Option<Duration>) -> bool {
+pub(crate) fn wait(this: ThreadId, event: Option<Event>, deadline: Option<Duration>) -> bool {
     kernel::with(|kernel| kernel.scheduler.block(this, event, deadline));
     pass_turn(this);
     kernel::with(|kernel| !kernel.scheduler.has_timed_out(this))
 }
 
 /// Waits while simulated time passes.
-pub fn sleep(this: ThreadId, time: Duration) {
+pub(crate) fn sleep(this: ThreadId, time: Duration) {
     wait(this, None, Some(crate::now() + time));
 }
 
 /// Now and then lets other threads run first.
-pub fn maybe_preempt(this: ThreadId) {
+pub(crate) fn maybe_preempt(this: ThreadId) {
     if let Some(stall) = kernel::with(|kernel| kernel.scheduler.draw_preemption()) {
         sleep(this, stall);
     }
 }
 
 /// Makes the calling thread the first of the simulation.
-pub fn adopt_first() -> io::Result<()> {
+pub(crate) fn adopt_first() -> io::Result<()> {
     let mut key = 0;
     // SAFETY: the call fills the key.
     if unsafe { libc::pthread_key_create(&raw mut key, Some(leave)) } != 0 {

@@ -27,7 +27,7 @@ const MONTH_SECONDS: u64 = 30 * 24 * 3600;
 /// Freeing a store and backing up again takes fewer uploads than this.
 const FREEING_UPLOADS: u32 = 7;
 
-pub fn all() -> Vec<Scenario> {
+pub(super) fn all() -> Vec<Scenario> {
     use Topology::{Lone, StrongPairWithStore as Zone};
     vec![
         Scenario::new("lost-backup-is-noticed", |_| lost_backup(Lone)),

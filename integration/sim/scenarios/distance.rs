@@ -14,7 +14,7 @@ use crate::workload::absolute;
 
 const FILES: u32 = 20;
 
-pub fn all() -> Vec<Scenario> {
+pub(super) fn all() -> Vec<Scenario> {
     vec![Scenario::new("new-file-takes-two-round-trips-up-to-200-ms", sweep)]
 }
 

@@ -16,7 +16,7 @@ use crate::workload::absolute;
 pub(super) const HOME_UPLINK: Fault =
     Fault::SlowUplink { host: 0, bytes_per_second: 1_000_000, queue: Duration::from_millis(300) };
 
-pub fn all() -> Vec<Scenario> {
+pub(super) fn all() -> Vec<Scenario> {
     vec![
         Scenario::new("full-colleague-fails-no-save", |_| full_colleague(Topology::Pair)),
         Scenario::new("full-colleague-fails-no-save-with-a-witness", |_| full_colleague(Topology::Witnessed)),

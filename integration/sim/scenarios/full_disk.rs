@@ -7,7 +7,7 @@ use crate::cluster::faults::Fault;
 use crate::cluster::{Setup, Topology};
 use crate::run::violation;
 
-pub fn all() -> Vec<Scenario> {
+pub(super) fn all() -> Vec<Scenario> {
     vec![Scenario::new("zone-opens-on-a-full-disk", zone_opens)]
 }
 

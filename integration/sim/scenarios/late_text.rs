@@ -21,7 +21,7 @@ const ABSENCES: [Fault; 4] = [
     Fault::Unmounted { host: 1 },
 ];
 
-pub fn all() -> Vec<Scenario> {
+pub(super) fn all() -> Vec<Scenario> {
     vec![
         Scenario::new("late-text-outlasts-what-precedes-a-stale-save", stale_saves),
         Scenario::new("late-text-outlasts-a-late-commit", late_commit),

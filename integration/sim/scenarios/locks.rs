@@ -16,7 +16,7 @@ const BOB_OFFLINE: Fault = Fault::OfflineByHand { host: 1 };
 /// Longer than a merge takes.
 const TRANSACTION_TIME: Duration = Duration::from_secs(10);
 
-pub fn all() -> Vec<Scenario> {
+pub(super) fn all() -> Vec<Scenario> {
     vec![
         Scenario::new("merge-spares-a-file-that-a-colleague-has-locked", colleague_has_lock),
         Scenario::new("offline-lock-is-lost-if-the-file-has-changed", changed_under_lock),

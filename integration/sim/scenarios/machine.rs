@@ -13,7 +13,7 @@ use crate::run::{Required, require};
 
 const PORT: u16 = 80;
 
-pub fn all() -> Vec<Scenario> {
+pub(super) fn all() -> Vec<Scenario> {
     vec![
         Scenario::new("machine-loses-only-unsynced-writes", power_loss),
         Scenario::new("machine-disk-fills-up", full_disk),

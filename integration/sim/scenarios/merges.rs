@@ -18,7 +18,7 @@ use crate::workload::absolute;
 const AWAY: Fault = Fault::OfflineByHand { host: 0 };
 const FILE_BYTES: usize = 24 << 20;
 
-pub fn all() -> Vec<Scenario> {
+pub(super) fn all() -> Vec<Scenario> {
     vec![
         Scenario::new("merge-sends-only-the-change", only_the_change),
         Scenario::new("merge-resumes-in-a-pair", |seed| resumes(seed, Topology::Pair)),

@@ -20,7 +20,7 @@ use crate::cluster::{Cluster, TOP};
 use crate::run::Required;
 use crate::workload::absolute;
 
-pub struct Scenario {
+pub(crate) struct Scenario {
     pub name: &'static str,
     /// Takes the seed, which also decides the schedule.
     pub play: fn(u64),
@@ -32,7 +32,7 @@ impl Scenario {
     }
 }
 
-pub fn all() -> Vec<Scenario> {
+pub(crate) fn all() -> Vec<Scenario> {
     [
         machine::all(),
         backups::all(),
@@ -50,7 +50,7 @@ pub fn all() -> Vec<Scenario> {
     .collect()
 }
 
-pub fn find(name: &str) -> Option<Scenario> {
+pub(crate) fn find(name: &str) -> Option<Scenario> {
     all().into_iter().find(|scenario| scenario.name == name)
 }
 

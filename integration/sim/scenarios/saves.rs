@@ -20,7 +20,7 @@ use crate::workload::absolute;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-pub fn all() -> Vec<Scenario> {
+pub(super) fn all() -> Vec<Scenario> {
     vec![
         Scenario::new("shutdown-during-a-save-loses-no-line", shutdown),
         Scenario::new("editor-that-ends-before-writing-empties-its-file", editor_ends),

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The store's host beside a pair of members.
 const STORE_OF_PAIR: usize = 2;
 
-pub fn all() -> Vec<Scenario> {
+pub(super) fn all() -> Vec<Scenario> {
     vec![
         Scenario::new("slow-store-is-waited-for-with-and-without-access", slow_store),
         Scenario::new("noticed-short-outage-fails-no-write", short_outage),

@@ -11,7 +11,7 @@ use crate::oracle::lines::{Addition, Rewrite, lines_of};
 use crate::oracle::timeline::Need;
 use crate::plan::up_to;
 
-pub fn notes(number: usize) -> String {
+pub(super) fn notes(number: usize) -> String {
     format!("notes{number}.txt")
 }
 

@@ -57,7 +57,7 @@ struct Stage {
     work_ends: Duration,
 }
 
-pub fn start(world: &Arc<World>) -> Vec<Task<()>> {
+pub(super) fn start(world: &Arc<World>) -> Vec<Task<()>> {
     let work_ends = os::now() + world.plan.duration;
     let stage = Arc::new(Stage { world: world.clone(), resources: Mutex::default(), work_ends });
     let mut tasks = Vec::new();

@@ -3,7 +3,7 @@
 mod editor;
 mod events;
 mod operator;
-pub mod owner;
+pub(crate) mod owner;
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use crate::plan::{self, Plan, Work};
 use crate::run::{Required, require};
 
 /// The files that all members append to, and add rows to.
-pub const LOG: &str = "log";
-pub const DATABASE: &str = "shop.db";
+const LOG: &str = "log";
+pub(crate) const DATABASE: &str = "shop.db";
 /// How long the programs may take to finish what they have begun, once all faults have ended.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -49,7 +49,7 @@ const PROGRAMS: [&[Work]; 4] = [
 /// All that the threads of a run share.
 ///
 /// No thread waits while it has the oracle locked, so none can be killed with that lock.
-pub struct World {
+pub(crate) struct World {
     pub plan: Plan,
     pub cluster: Cluster,
     pub oracle: Mutex<Oracle>,
@@ -72,7 +72,7 @@ struct Program<'a> {
     random: Rng,
 }
 
-pub fn play(plan: &Plan) {
+pub(crate) fn play(plan: &Plan) {
     tracing::info!("{:?}", plan.setup);
     tracing::info!("{:?}", plan.habits);
     let cluster = Cluster::start(plan.setup.clone());
@@ -131,7 +131,7 @@ fn create_files(cluster: &Cluster, plan: &Plan) {
 }
 
 /// The path from the volume's root of a path from the top directory.
-pub fn absolute(path: &str) -> String {
+pub(crate) fn absolute(path: &str) -> String {
     format!("{TOP}/{path}")
 }
 

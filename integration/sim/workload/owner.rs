@@ -18,7 +18,7 @@ use crate::run::{require, violation};
 
 const DOCUMENTS: usize = 4;
 /// What the names of large files begin with. Each is written once.
-pub const LARGE: &str = "video";
+pub(crate) const LARGE: &str = "video";
 
 /// What one operation does to one file.
 struct Change {
@@ -165,7 +165,7 @@ impl Program<'_> {
 }
 
 /// Reads a snapshot of a member's directory. The paths start at the top directory.
-pub fn read_snapshot(fs: &nexus::Fs, owner: &str, name: &str) -> io::Result<Tree> {
+pub(crate) fn read_snapshot(fs: &nexus::Fs, owner: &str, name: &str) -> io::Result<Tree> {
     let files = files::read_tree(fs, &absolute(&format!("{owner}/.snapshots/{name}")))?;
     Ok(files.into_iter().map(|(path, bytes)| (format!("{owner}/{path}"), bytes)).collect())
 }

@@ -1,7 +1,7 @@
 //! Tests of the command line and the daemon, with the real program on real mounts. They need root.
 //!
 //! This is a test target of the `nexus-fuse` package. The other suites cover what a mount does with files.
-
+#![allow(unreachable_pub, reason = "a program has no API")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -18,7 +18,7 @@ pub(super) struct Group {
 
 impl Group {
     /// Creates the cgroup for `init`, and removes those that killed supervisors left in `parent`.
-    pub fn create(parent: &Path, init: Pid) -> io::Result<Group> {
+    pub(super) fn create(parent: &Path, init: Pid) -> io::Result<Group> {
         remove_stale(parent);
         let dir = parent.join(name(init));
         // An earlier run may have had the same process ids.
@@ -27,15 +27,15 @@ impl Group {
         Ok(Group { dir })
     }
 
-    pub fn set(&self, file: &str, value: impl Display) -> io::Result<()> {
+    pub(super) fn set(&self, file: &str, value: impl Display) -> io::Result<()> {
         write(&self.dir.join(file), value)
     }
 
-    pub fn has(&self, file: &str) -> bool {
+    pub(super) fn has(&self, file: &str) -> bool {
         self.dir.join(file).exists()
     }
 
-    pub fn counter(&self, file: &str, key: &'static str) -> Counter {
+    pub(super) fn counter(&self, file: &str, key: &'static str) -> Counter {
         Counter { file: self.dir.join(file), key }
     }
 }
@@ -53,7 +53,7 @@ pub(super) struct Counter {
 }
 
 impl Counter {
-    pub fn is_positive(&self) -> bool {
+    pub(super) fn is_positive(&self) -> bool {
         let text = read(&self.file).unwrap_or_default();
         text.lines().filter_map(|line| line.split_once(' ')).any(|(key, count)| key == self.key && count != "0")
     }

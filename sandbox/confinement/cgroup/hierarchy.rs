@@ -26,25 +26,25 @@ pub(super) struct Location {
 
 impl Location {
     /// The cgroup and its visible ancestors, nearest first.
-    pub fn ancestors(&self) -> impl Iterator<Item = &Path> {
+    pub(super) fn ancestors(&self) -> impl Iterator<Item = &Path> {
         self.dir.ancestors().take_while(|dir| dir.starts_with(&self.mount))
     }
 }
 
 impl Hierarchies {
-    pub fn of(process: Pid) -> io::Result<Hierarchies> {
+    pub(super) fn of(process: Pid) -> io::Result<Hierarchies> {
         let memberships = read(Path::new(&format!("/proc/{process}/cgroup")))?;
         let table = MountInfo::read()
             .map_err(|error| io::Error::new(error.kind(), format!("failed to read the mount table: {error}")))?;
         Ok(Hierarchies { memberships, mounts: table.mounts })
     }
 
-    pub fn v1(&self, controller: Controller) -> Option<Location> {
+    pub(super) fn v1(&self, controller: Controller) -> Option<Location> {
         let is_listed = |list: &str| list.split(',').any(|name| name == controller.name());
         self.locate(self.path(is_listed)?, "cgroup", is_listed)
     }
 
-    pub fn v2(&self) -> Option<Location> {
+    pub(super) fn v2(&self) -> Option<Location> {
         self.locate(self.path(str::is_empty)?, "cgroup2", |_| true)
     }
 

@@ -10,7 +10,7 @@ mod hierarchy;
 mod scope;
 #[cfg(test)]
 mod tests;
-pub mod units;
+pub(crate) mod units;
 mod v1;
 mod v2;
 
@@ -41,7 +41,7 @@ pub struct Limits {
 }
 
 /// The cgroups of one sandbox. Drop it after init has been reaped, or its directories stay until a later run.
-pub struct Cgroup {
+pub(crate) struct Cgroup {
     watches: Vec<Watch>,
     /// Dropped before the scope that may contain them.
     _groups: Vec<Group>,
@@ -57,7 +57,7 @@ struct Watch {
 
 impl Cgroup {
     /// Puts `init`, which must have no children yet, under the limits. Returns `None` if there are no limits.
-    pub fn confine(init: Pid, limits: Limits) -> Result<Option<Cgroup>, Error> {
+    pub(crate) fn confine(init: Pid, limits: Limits) -> Result<Option<Cgroup>, Error> {
         let limits = to_cgroup_limits(limits)?;
         if limits.is_empty() {
             return Ok(None);
@@ -90,7 +90,7 @@ impl Cgroup {
     }
 
     /// The limits hit so far, such as "the memory limit". Reclaiming cached files does not count as a hit.
-    pub fn hits(&self) -> Vec<&'static str> {
+    pub(crate) fn hits(&self) -> Vec<&'static str> {
         self.watches.iter().filter(|watch| watch.poll()).map(|watch| watch.name).collect()
     }
 }

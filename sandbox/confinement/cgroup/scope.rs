@@ -28,7 +28,7 @@ pub(super) struct Scope {
 
 impl Scope {
     /// Starts a scope in which `init` is the only process that is not in a child cgroup.
-    pub fn start(own: &Location, init: Pid) -> io::Result<Scope> {
+    pub(super) fn start(own: &Location, init: Pid) -> io::Result<Scope> {
         let keeper = Keeper::start()?;
         let keeper_pid = Pid::from_raw(keeper.0.id().cast_signed());
         let unit = format!("{}.scope", group::name(init));

@@ -18,21 +18,21 @@ use crate::{channel, sys};
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy)]
-pub struct Mark(u64);
+pub(crate) struct Mark(u64);
 
 impl Mark {
     /// Returns the mark of the client with this number. It is below the limit of init, which thus has none.
-    pub fn of_client(number: u64) -> Option<Mark> {
+    pub(super) fn of_client(number: u64) -> Option<Mark> {
         let own = getrlimit(Resource::Locks).current.unwrap_or(u64::from(i32::MAX.unsigned_abs()));
         number.checked_rem(own).map(|offset| Mark(own - 1 - offset))
     }
 
-    pub fn put_on(self, command: &mut Command) {
+    pub(super) fn put_on(self, command: &mut Command) {
         sys::set_limit_in(command, Resource::Locks, Rlimit { current: Some(self.0), ..getrlimit(Resource::Locks) });
     }
 
     /// Kills the marked processes, and waits for their exit, since a write may be in flight.
-    pub fn kill_all(self) {
+    pub(super) fn kill_all(self) {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         let mut killed = HashSet::new();
         // A process can fork between the listing and its signal.

@@ -4,7 +4,7 @@ mod clients;
 mod mark;
 mod process;
 pub mod replay;
-pub mod restart;
+pub(crate) mod restart;
 
 use std::fs::File;
 use std::io;
@@ -21,27 +21,27 @@ use crate::network::HostNetwork;
 use crate::plan::Plan;
 use crate::{FuseMount, Sandbox, User, mounts, restrict, sys};
 
-pub use self::process::{Process, Task, exit_status, forwarded, signal_fd, take_pending};
+pub(crate) use self::process::{Process, Task, exit_status, forwarded, signal_fd, take_pending};
 
 /// The caller's user and group, which the command keeps.
 #[derive(Clone, Copy)]
-pub struct Identity {
+pub(crate) struct Identity {
     uid: u32,
     gid: u32,
 }
 
 impl Identity {
-    pub fn current() -> Identity {
+    pub(crate) fn current() -> Identity {
         Identity { uid: rustix::process::geteuid().as_raw(), gid: rustix::process::getegid().as_raw() }
     }
 
     /// Root needs no user namespace.
-    pub fn is_root(self) -> bool {
+    pub(crate) fn is_root(self) -> bool {
         self.uid == 0
     }
 
     /// The error for a step that fails if the machine does not let this user have namespaces.
-    pub fn refusal(self, action: &str, error: &io::Error) -> Error {
+    pub(crate) fn refusal(self, action: &str, error: &io::Error) -> Error {
         let advice = match error.raw_os_error() {
             Some(libc::ENOSPC) => ". A limit in /proc/sys/user, such as max_user_namespaces, is zero or used up",
             Some(libc::EPERM | libc::EACCES) if self.is_root() => {
@@ -56,7 +56,7 @@ impl Identity {
     }
 
     /// Maps the user and the group to themselves in the new user namespace.
-    pub fn map(self) -> io::Result<()> {
+    pub(crate) fn map(self) -> io::Result<()> {
         std::fs::write("/proc/self/setgroups", "deny")?;
         std::fs::write("/proc/self/uid_map", format!("{0} {0} 1", self.uid))?;
         std::fs::write("/proc/self/gid_map", format!("{0} {0} 1", self.gid))
@@ -64,7 +64,7 @@ impl Identity {
 }
 
 /// What init gets from the supervisor.
-pub struct Init<'a> {
+pub(crate) struct Init<'a> {
     pub sandbox: &'a Sandbox,
     /// From [`Sandbox::streams`].
     pub streams: Option<&'a [OwnedFd; 2]>,
@@ -75,7 +75,7 @@ pub struct Init<'a> {
 
 impl Init<'_> {
     /// Runs in the new namespaces, and returns the command's exit status.
-    pub fn main(&self) -> u8 {
+    pub(crate) fn main(&self) -> u8 {
         let status = self.confine().and_then(|working_dirs| match self.sandbox.restart_init_as {
             Some(name) => {
                 let Err(error) = restart::execute(name, &self.process, working_dirs);

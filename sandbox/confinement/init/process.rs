@@ -24,7 +24,7 @@ use crate::{Sandbox, network, sys};
 pub(super) const FAILED: u8 = 125;
 
 /// The signals that pass from the supervisor to the command.
-pub fn forwarded() -> SigSet {
+pub(crate) fn forwarded() -> SigSet {
     use Signal::*;
     let job_control = [SIGTSTP, SIGTTIN, SIGTTOU, SIGCONT];
     [SIGHUP, SIGINT, SIGQUIT, SIGABRT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGWINCH]
@@ -35,7 +35,7 @@ pub fn forwarded() -> SigSet {
 
 /// The part of a [`Sandbox`] that a confined init needs. Paths are `OsString`, which serialises any bytes.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Task {
+pub(crate) struct Task {
     command: Vec<OsString>,
     env: Vec<(OsString, OsString)>,
     home: Option<OsString>,
@@ -46,7 +46,7 @@ pub struct Task {
 }
 
 impl Task {
-    pub fn new(sandbox: &Sandbox, has_job_control: bool) -> Task {
+    pub(crate) fn new(sandbox: &Sandbox, has_job_control: bool) -> Task {
         let mut env = Vec::from_iter(sandbox.env.clone());
         if !sandbox.network.is_empty() {
             // The relay uses the proxy. For the command, it would be a way around the rules.
@@ -73,7 +73,7 @@ impl Task {
 }
 
 /// Init's task and connections.
-pub struct Process<'a> {
+pub(crate) struct Process<'a> {
     pub task: Task,
     pub channel: &'a Channel,
     /// Where the relay asks for sockets, for as long as it does.
@@ -129,7 +129,7 @@ impl Process<'_> {
     }
 
     /// Waits as [`channel::wait`] does, and gives the relay its sockets meanwhile.
-    pub fn wait(&self, fds: &[BorrowedFd<'_>], deadline: Option<Instant>) -> io::Result<Vec<bool>> {
+    pub(super) fn wait(&self, fds: &[BorrowedFd<'_>], deadline: Option<Instant>) -> io::Result<Vec<bool>> {
         while let Some(sockets) = self.sockets.get() {
             let mut ready = channel::wait(&[fds, &[sockets.as_fd()]].concat(), deadline)?;
             let is_asked = ready.pop() == Some(true);
@@ -191,7 +191,7 @@ pub(super) fn protect() -> Result<(), Error> {
 }
 
 /// Starts a command. Init reaps it like any other process.
-pub fn spawn(command: &mut Command) -> Result<Pid, Error> {
+pub(super) fn spawn(command: &mut Command) -> Result<Pid, Error> {
     let program = command.get_program().display().to_string();
     match command.spawn() {
         Ok(child) => Ok(Pid::from_raw(child.id() as i32)),
@@ -214,16 +214,16 @@ fn shares_group(command: Pid) -> bool {
     getpgid(Some(command)) == getpgid(None)
 }
 
-pub fn signal_fd(signals: &SigSet) -> nix::Result<SignalFd> {
+pub(crate) fn signal_fd(signals: &SigSet) -> nix::Result<SignalFd> {
     SignalFd::with_flags(signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
 }
 
 /// Discards those of the blocked `signals` that are pending. Returns whether one came from outside this PID namespace.
-pub fn take_pending(signals: &SigSet) -> bool {
+pub(crate) fn take_pending(signals: &SigSet) -> bool {
     signal_fd(signals).is_ok_and(|pending| pending.filter(|signal| signal.ssi_pid == 0).count() > 0)
 }
 
 /// The status that a shell reports for a process that has ended.
-pub fn exit_status(status: WaitStatus) -> Option<u8> {
+pub(crate) fn exit_status(status: WaitStatus) -> Option<u8> {
     status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal)).map(|status| status as u8)
 }

@@ -20,19 +20,19 @@ use crate::mount_table::file_type;
 use crate::plan::{Plan, Step, is_unreachable};
 use crate::{Bind, FuseMount, Sandbox, sys};
 
-pub const OLD: &str = "/old";
-pub const NEW: &str = "/new";
+const OLD: &str = "/old";
+const NEW: &str = "/new";
 const EMPTY_FILE: &str = "/empty";
 const FILES: &str = "/files";
-pub const SAFE: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
+const SAFE: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
 
 /// Stops mounts from propagating to or from the host.
-pub fn make_private() -> io::Result<()> {
+pub(crate) fn make_private() -> io::Result<()> {
     Ok(rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?)
 }
 
 /// The mounts that [`build`] leaves detached.
-pub struct Built {
+pub(crate) struct Built {
     /// One for each of [`Plan::on_fuse`], to be [`attach`]ed.
     pub on_fuse: Vec<OwnedFd>,
     /// The directory of [`Sandbox::status`], writable.
@@ -40,7 +40,7 @@ pub struct Built {
 }
 
 /// Replaces the root, and the working directory, with the tree that `plan` describes.
-pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Built, Error> {
+pub(crate) fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Built, Error> {
     let safe = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
     // First, because a program may be on a released mount. If an upgrade has just removed it, only its callers fail.
     let read_only = safe | MountAttrFlags::MOUNT_ATTR_RDONLY;
@@ -112,7 +112,7 @@ fn enter_new_root() -> io::Result<()> {
     std::env::set_current_dir("/")
 }
 
-pub fn under(root: &str, path: &Path) -> PathBuf {
+fn under(root: &str, path: &Path) -> PathBuf {
     Path::new(root).components().chain(path.components().skip(1)).collect()
 }
 
@@ -189,7 +189,7 @@ fn create_parent(path: &Path) -> io::Result<()> {
 }
 
 /// Opens a path of the plan. It had no symbolic links, so one that is there now is an attempt to redirect a mount.
-pub fn open(path: &Path) -> io::Result<OwnedFd> {
+pub(crate) fn open(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::openat2(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS)?)
 }
 
@@ -207,7 +207,7 @@ fn clone_tree(source: &Path, attributes: MountAttrFlags) -> io::Result<OwnedFd> 
 }
 
 /// Mounts a detached tree.
-pub fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
+pub(crate) fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     Ok(rustix::mount::move_mount(tree, "", open(target)?, "", flags)?)
 }
@@ -224,7 +224,7 @@ fn mount_tmpfs(target: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Shows a directory of the FUSE mount at a further path. The server must be answering.
-pub fn bind_part(fuse: &FuseMount, part: &Bind) -> io::Result<()> {
+pub(crate) fn bind_part(fuse: &FuseMount, part: &Bind) -> io::Result<()> {
     let safe = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
     let tree = match clone_tree(&part.source, safe) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -240,7 +240,7 @@ pub fn bind_part(fuse: &FuseMount, part: &Bind) -> io::Result<()> {
 }
 
 /// Opens the FUSE device. Linux mounts it only in the user namespace in which it was opened.
-pub fn open_fuse_device() -> Result<OwnedFd, Error> {
+pub(crate) fn open_fuse_device() -> Result<OwnedFd, Error> {
     rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).map_err(|errno| {
         let advice = match errno {
             Errno::ACCESS => ". As root, `chmod 666 /dev/fuse` allows it",
@@ -252,7 +252,7 @@ pub fn open_fuse_device() -> Result<OwnedFd, Error> {
 }
 
 /// Mounts `device`. Any access to the mount blocks until a server answers.
-pub fn mount_fuse(fuse: &FuseMount, device: &OwnedFd, uid: u32, gid: u32) -> Result<(), Error> {
+pub(crate) fn mount_fuse(fuse: &FuseMount, device: &OwnedFd, uid: u32, gid: u32) -> Result<(), Error> {
     let fd = device.as_raw_fd();
     let data = format!("fd={fd},rootmode=40000,user_id={uid},group_id={gid},default_permissions,allow_other");
     let mount = |data: CString| {

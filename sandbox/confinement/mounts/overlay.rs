@@ -18,14 +18,14 @@ const IN_MEMORY: &str = "/layers";
 
 /// Mounts the overlays of a plan, and reports each kind of fallback once.
 #[derive(Default)]
-pub struct Mounter {
+pub(crate) struct Mounter {
     in_memory: usize,
     read_only: usize,
 }
 
 impl Mounter {
     /// Deals with a step at or beneath an overlay. Returns false if the step is still to be applied as usual.
-    pub fn handle(&mut self, plan: &Plan, path: &Path, step: &Step) -> bool {
+    pub(super) fn handle(&mut self, plan: &Plan, path: &Path, step: &Step) -> bool {
         let target = under(NEW, path);
         if let Some(layer) = plan.layer_at(path) {
             if let Err(error) = make_dir(&target) {

@@ -10,19 +10,19 @@ use rustix::fs::{Mode, OFlags, RenameFlags};
 use crate::restrict::seccomp::{NameCall, name_call};
 use crate::sys;
 
-pub struct Call {
+pub(crate) struct Call {
     pub id: u64,
     pub thread: u32,
     pub change: Change,
 }
 
-pub enum Change {
+pub(crate) enum Change {
     MakeDirectory { path: PathArgument, mode: Mode },
     RemoveDirectory { path: PathArgument },
     Rename { from: PathArgument, to: PathArgument, flags: RenameFlags },
 }
 
-pub struct PathArgument {
+pub(crate) struct PathArgument {
     /// The caller's descriptor at which a relative path starts, or `AT_FDCWD`.
     dir: i32,
     pub typed: PathBuf,
@@ -30,7 +30,7 @@ pub struct PathArgument {
 
 impl Call {
     /// Returns `None` if a path cannot be read, or does not end with a name.
-    pub fn decode(stopped: &libc::seccomp_notif) -> Option<Call> {
+    pub(super) fn decode(stopped: &libc::seccomp_notif) -> Option<Call> {
         let thread = stopped.pid;
         let path_at = |dir: u64, address: u64| {
             let text = sys::read_path(thread, address)?;
@@ -62,7 +62,7 @@ impl Call {
     }
 
     /// The path from the caller's root directory. It may lead through links.
-    pub fn absolute(&self, path: &PathArgument) -> Option<PathBuf> {
+    pub(super) fn absolute(&self, path: &PathArgument) -> Option<PathBuf> {
         if path.typed.is_absolute() {
             return Some(path.typed.components().collect());
         }
@@ -71,11 +71,11 @@ impl Call {
         Some(start.join(&path.typed).components().collect())
     }
 
-    pub fn root(&self) -> Option<OwnedFd> {
+    pub(super) fn root(&self) -> Option<OwnedFd> {
         rustix::fs::open(format!("/proc/{}/root", self.thread), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
     }
 
-    pub fn umask(&self) -> Option<Mode> {
+    pub(super) fn umask(&self) -> Option<Mode> {
         let status = std::fs::read(format!("/proc/{}/status", self.thread)).ok()?;
         let status = String::from_utf8_lossy(&status);
         let digits = status.lines().find_map(|line| line.strip_prefix("Umask:"))?;

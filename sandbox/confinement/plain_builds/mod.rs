@@ -60,13 +60,13 @@ pub struct Admitted {
 }
 
 /// Where the stopped calls of a sandbox arrive.
-pub struct StoppedCalls {
+pub(crate) struct StoppedCalls {
     pub listener: OwnedFd,
     /// The device of the FUSE mount.
     pub view_device: u64,
 }
 
-pub struct Mounter<'a> {
+pub(crate) struct Mounter<'a> {
     directories: &'a dyn BuildDirectories,
     namespaces: &'a Namespaces,
     calls: StoppedCalls,
@@ -100,7 +100,7 @@ impl Place {
 
 impl<'a> Mounter<'a> {
     /// Mounts the build directories that exist already.
-    pub fn start(
+    pub(crate) fn start(
         directories: &'a dyn BuildDirectories,
         namespaces: &'a Namespaces,
         calls: StoppedCalls,
@@ -119,7 +119,7 @@ impl<'a> Mounter<'a> {
     }
 
     /// Answers the command's calls until `ended` is readable, or the sandbox has no process left.
-    pub fn serve(mut self, ended: BorrowedFd<'_>) {
+    pub(crate) fn serve(mut self, ended: BorrowedFd<'_>) {
         let timeout = Timespec::try_from(REVIEW_INTERVAL).ok();
         let mut reviewed = Instant::now();
         loop {

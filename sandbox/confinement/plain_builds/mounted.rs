@@ -17,7 +17,7 @@ use super::Admitted;
 use crate::namespaces::{FileNumber, Namespaces, c_string, open};
 use crate::sys;
 
-pub struct Mounted {
+pub(crate) struct Mounted {
     directories: HashMap<FileNumber, Directory>,
     /// Becomes readable when one of them is renamed. Without it, only the regular reviews notice that.
     pub inotify: Option<OwnedFd>,
@@ -30,17 +30,17 @@ struct Directory {
 }
 
 impl Mounted {
-    pub fn new() -> Mounted {
+    pub(super) fn new() -> Mounted {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
         Mounted { directories: HashMap::new(), inotify }
     }
 
-    pub fn contains(&self, number: FileNumber) -> bool {
+    pub(super) fn contains(&self, number: FileNumber) -> bool {
         self.directories.contains_key(&number)
     }
 
     /// Begins to follow a directory. That comes before its mount, so that no rename falls in between.
-    pub fn add(&mut self, directory: &Admitted) -> Result<()> {
+    pub(super) fn add(&mut self, directory: &Admitted) -> Result<()> {
         let handle = open(CWD, &c_string(&directory.path).ok_or(Errno::INVAL)?)?;
         if FileNumber::of(&handle)? != directory.number {
             return Err(Errno::STALE);
@@ -52,12 +52,12 @@ impl Mounted {
         Ok(())
     }
 
-    pub fn remove(&mut self, number: FileNumber) {
+    pub(super) fn remove(&mut self, number: FileNumber) {
         self.directories.remove(&number);
     }
 
     /// Gives up the directories that others have deleted or renamed. Returns a notice for each.
-    pub fn review(&mut self, namespaces: &Namespaces) -> Vec<String> {
+    pub(super) fn review(&mut self, namespaces: &Namespaces) -> Vec<String> {
         if let Some(inotify) = &self.inotify {
             let _ = rustix::io::read(inotify, &mut [MaybeUninit::uninit(); 64 << 10]);
         }

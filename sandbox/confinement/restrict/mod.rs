@@ -1,6 +1,6 @@
 //! Takes a process's privileges away for good: capabilities, Landlock and the seccomp filter.
 
-pub mod seccomp;
+pub(crate) mod seccomp;
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -23,7 +23,7 @@ const OLDEST: ABI = ABI::V2;
 /// The version whose features are used where the kernel has them. It adds scopes (6) and named sockets (9).
 const NEWEST: ABI = ABI::V9;
 
-pub fn standard_streams() -> [BorrowedFd<'static>; 3] {
+pub(crate) fn standard_streams() -> [BorrowedFd<'static>; 3] {
     [rustix::stdio::stdin(), rustix::stdio::stdout(), rustix::stdio::stderr()]
 }
 
@@ -33,7 +33,7 @@ pub fn has_landlock() -> bool {
 }
 
 /// Fails if this machine cannot apply the restrictions.
-pub fn check_support(may_lack_landlock: bool) -> Result<(), Error> {
+pub(crate) fn check_support(may_lack_landlock: bool) -> Result<(), Error> {
     seccomp::filter(CloneFlags::empty())?;
     match may_lack_landlock || has_landlock() {
         true => Ok(()),
@@ -46,7 +46,7 @@ pub fn check_support(may_lack_landlock: bool) -> Result<(), Error> {
 }
 
 /// Restricts this process and its descendants. They can write only beneath the `writable` paths.
-pub fn apply<'a>(writable: impl Iterator<Item = &'a Path>, sandbox: &Sandbox) -> Result<(), Error> {
+pub(crate) fn apply<'a>(writable: impl Iterator<Item = &'a Path>, sandbox: &Sandbox) -> Result<(), Error> {
     let user = sandbox.user.as_ref();
     rustix::thread::set_no_new_privs(true).context("set no_new_privs")?;
     if sandbox.is_nested {

@@ -44,7 +44,7 @@ struct Abi {
 
 /// A call that can make, remove or rename a directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NameCall {
+pub(crate) enum NameCall {
     Mkdirat,
     Unlinkat,
     Renameat,
@@ -116,7 +116,7 @@ fn abis() -> Result<&'static [Abi], Error> {
 
 /// The filter for this machine. A call through an ABI that it does not know kills the process. `denied` are the
 /// namespaces that cannot be created.
-pub fn filter(denied: CloneFlags) -> Result<BpfProgram, Error> {
+pub(super) fn filter(denied: CloneFlags) -> Result<BpfProgram, Error> {
     let mut program = vec![load(ARCH)];
     program.extend(abis()?.iter().flat_map(|abi| when(BPF_JEQ, abi.arch, rules(abi, denied))));
     program.push(ret(libc::SECCOMP_RET_KILL_PROCESS));
@@ -124,7 +124,7 @@ pub fn filter(denied: CloneFlags) -> Result<BpfProgram, Error> {
 }
 
 /// The filter that stops each [`NameCall`] until its listener answers. The removal of a file is not stopped.
-pub fn name_filter() -> Result<BpfProgram, Error> {
+pub(crate) fn name_filter() -> Result<BpfProgram, Error> {
     let stop = || vec![ret(libc::SECCOMP_RET_USER_NOTIF)];
     let allow = || vec![ret(libc::SECCOMP_RET_ALLOW)];
     let mut program = vec![load(ARCH)];
@@ -146,7 +146,7 @@ pub fn name_filter() -> Result<BpfProgram, Error> {
 }
 
 /// Identifies a call that [`name_filter`] has stopped.
-pub fn name_call(arch: u32, number: u32) -> Option<NameCall> {
+pub(crate) fn name_call(arch: u32, number: u32) -> Option<NameCall> {
     let abi = abis().ok()?.iter().find(|abi| abi.arch == arch)?;
     abi.name_calls().find(|(known, _)| *known == number).map(|(_, call)| call)
 }

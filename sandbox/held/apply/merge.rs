@@ -76,7 +76,7 @@ impl undo::Version for Held<'_> {
 }
 
 /// Returns `side` without some edits of its target, which come oldest first. With `force`, a conflict gets what they found.
-pub fn take_back(side: Side, edits: &[Change], blobs: &Blobs, force: bool) -> Result<Side, Obstacle> {
+pub(crate) fn take_back(side: Side, edits: &[Change], blobs: &Blobs, force: bool) -> Result<Side, Obstacle> {
     let step = |edit: &Change| Step::new(Held::of(edit.new_side(), blobs), Held::of(edit.old_side(), blobs));
     let mut steps: Vec<_> = edits.iter().rev().map(step).collect();
     // The owner may have accepted only the earlier edits.

@@ -1,6 +1,6 @@
 //! Writes held changes to the real files, each only if its file or key is still as the run found it.
 
-pub mod merge;
+pub(crate) mod merge;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -57,7 +57,7 @@ impl fmt::Display for Obstacle {
     }
 }
 
-pub struct Applier<'a> {
+pub(crate) struct Applier<'a> {
     real: &'a PathFs,
     /// Replaces what others have written. That becomes the base, so that an undo brings it back.
     pub force: bool,
@@ -69,7 +69,7 @@ pub struct Applier<'a> {
 }
 
 /// Sorts the removals first, from the inside out, and then the rest from the outside in.
-pub fn sort_for_applying<T>(items: &mut [T], change: impl Fn(&T) -> &Change) {
+pub(crate) fn sort_for_applying<T>(items: &mut [T], change: impl Fn(&T) -> &Change) {
     items.cold_sort_by(|one, other| {
         let [one, other] = [change(one), change(other)];
         let by_path = one.path().cmp(other.path());
@@ -78,7 +78,7 @@ pub fn sort_for_applying<T>(items: &mut [T], change: impl Fn(&T) -> &Change) {
 }
 
 impl<'a> Applier<'a> {
-    pub fn new(real: &'a PathFs, origin: &Origin) -> Applier<'a> {
+    pub(crate) fn new(real: &'a PathFs, origin: &Origin) -> Applier<'a> {
         let inherits_owners = origin.client.is_some();
         Applier {
             real,
@@ -91,7 +91,7 @@ impl<'a> Applier<'a> {
     }
 
     /// Repeating it is harmless.
-    pub fn apply(&mut self, change: &mut Change, blobs: &Blobs) -> Result<(), Obstacle> {
+    pub(crate) fn apply(&mut self, change: &mut Change, blobs: &Blobs) -> Result<(), Obstacle> {
         let path = change.path().to_vec();
         match &mut change.edit {
             Edit::File { .. } if change.original == Original::Secret && self.real.exists(&path)? => {
@@ -115,7 +115,12 @@ impl<'a> Applier<'a> {
 
     /// Takes edits out of the real file, whose last accepted change is `entry`, and keeps those of others. If it is forced,
     /// returns the change that brings back what it has replaced.
-    pub fn take_back(&mut self, entry: &Change, edits: &[Change], blobs: &Blobs) -> Result<Option<Change>, Obstacle> {
+    pub(crate) fn take_back(
+        &mut self,
+        entry: &Change,
+        edits: &[Change],
+        blobs: &Blobs,
+    ) -> Result<Option<Change>, Obstacle> {
         // What may have secrets is not copied, and so not merged.
         let now = if entry.key().is_none() && entry.original == Original::Plain {
             Side::File(self.real.version(entry.path(), Some(blobs))?)
@@ -151,7 +156,7 @@ impl<'a> Applier<'a> {
     }
 
     /// Makes all that was applied durable.
-    pub fn finish(self) -> Result<(), Error> {
+    pub(crate) fn finish(self) -> Result<(), Error> {
         self.unsynced.iter().try_for_each(|path| self.real.sync(path))
     }
 

@@ -26,7 +26,7 @@ const MAX_REDIRECTS: usize = 1 << 16;
 /// The size of all holes that a run can make in held files, since those are copied and hashed whole.
 const MAX_HOLE_BYTES: u64 = 1 << 30;
 
-pub struct HoldingLayer(pub Arc<Overlay>);
+pub(crate) struct HoldingLayer(pub Arc<Overlay>);
 
 impl Layer for HoldingLayer {
     fn stage(&self) -> Stage {

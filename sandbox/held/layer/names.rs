@@ -18,7 +18,7 @@ use crate::path_fs::{CTX, Stream, list_names};
 const MAX_MOVED_DEPTH: usize = 32;
 
 /// A name in a directory of the view or of the overlay.
-pub struct Name<'a> {
+pub(crate) struct Name<'a> {
     pub dir: FileId,
     pub name: &'a [u8],
     pub rules: PathRules,

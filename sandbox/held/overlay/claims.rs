@@ -23,7 +23,7 @@ use crate::config::{Config, KeyEdit, is_config_path};
 use crate::json;
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Claim {
+pub(crate) struct Claim {
     pub path: RawPath,
     pub slot: String,
     /// What the run saw there before.
@@ -34,7 +34,7 @@ pub struct Claim {
     pub substitute_of: Option<u64>,
 }
 
-pub struct Claims {
+pub(crate) struct Claims {
     home: PathBuf,
     by_path: BTreeMap<Vec<u8>, Claim>,
     by_slot: HashMap<Vec<u8>, Vec<u8>>,
@@ -45,12 +45,12 @@ pub struct Claims {
 
 static NEXT_GENERATION: AtomicU64 = AtomicU64::new(1);
 
-pub const FILES: &str = "files";
+pub(super) const FILES: &str = "files";
 const CLAIMS: &str = "claims";
 
 impl Claims {
     /// Reads those in the folder of a run.
-    pub fn open(home: &Path) -> Result<Claims> {
+    pub(crate) fn open(home: &Path) -> Result<Claims> {
         let mut claims = Claims {
             home: home.to_owned(),
             by_path: BTreeMap::new(),
@@ -84,47 +84,47 @@ impl Claims {
         self.home.join(CLAIMS).join(&claim.slot)
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.by_path.is_empty()
     }
 
-    pub fn get(&self, path: &[u8]) -> Option<&Claim> {
+    pub(crate) fn get(&self, path: &[u8]) -> Option<&Claim> {
         self.by_path.get(path)
     }
 
-    pub fn has_none_at(&self, rules: &PathRules) -> bool {
+    pub(super) fn has_none_at(&self, rules: &PathRules) -> bool {
         self.is_empty() || rules.is_unclaimed(self.generation, |path| !self.by_path.contains_key(path))
     }
 
-    pub fn path_of(&self, slot: &[u8]) -> Option<&[u8]> {
+    pub(super) fn path_of(&self, slot: &[u8]) -> Option<&[u8]> {
         self.by_slot.get(slot).map(Vec::as_slice)
     }
 
-    pub fn in_directory(&self, dir: &[u8]) -> Vec<Claim> {
+    pub(crate) fn in_directory(&self, dir: &[u8]) -> Vec<Claim> {
         entries_below(&self.by_path, dir)
             .filter(|(path, _)| split(path).0 == dir)
             .map(|(_, claim)| claim.clone())
             .collect()
     }
 
-    pub fn paths_within(&self, top: &[u8]) -> Vec<Vec<u8>> {
+    pub(crate) fn paths_within(&self, top: &[u8]) -> Vec<Vec<u8>> {
         entries_within(&self.by_path, top).map(|(path, _)| path.clone()).collect()
     }
 
     /// Returns a claim with a free slot, which counts only once it is inserted.
-    pub fn prepare(&mut self, path: &[u8], base: Option<Version>, original: Original) -> Claim {
+    pub(super) fn prepare(&mut self, path: &[u8], base: Option<Version>, original: Original) -> Claim {
         self.last_slot += 1;
         Claim { path: raw(path), slot: self.last_slot.to_string(), base, original, substitute_of: None }
     }
 
-    pub fn insert(&mut self, claim: Claim) -> Result<()> {
+    pub(super) fn insert(&mut self, claim: Claim) -> Result<()> {
         json::write(&self.file(&claim), &claim, SyncScope::Unsynced)?;
         self.index(claim);
         Ok(())
     }
 
     /// Notes that the run is changing a path, so that no substitute there is made anew.
-    pub fn touch(&mut self, path: &[u8]) {
+    pub(crate) fn touch(&mut self, path: &[u8]) {
         for path in lineage(path) {
             if let Some(claim) = self.by_path.get_mut(path) {
                 claim.substitute_of = None;
@@ -133,19 +133,19 @@ impl Claims {
     }
 
     /// Removes a claim with its content, which uncovers the real file.
-    pub fn remove(&mut self, path: &[u8]) -> Result<()> {
+    pub(crate) fn remove(&mut self, path: &[u8]) -> Result<()> {
         let Some(claim) = self.by_path.remove(path) else { return Ok(()) };
         self.by_slot.remove(claim.slot.as_bytes());
         fs::remove_file(self.file(&claim)).or_error()?;
         self.remove_content(claim.slot.as_bytes())
     }
 
-    pub fn remove_within(&mut self, top: &[u8]) -> Result<()> {
+    pub(super) fn remove_within(&mut self, top: &[u8]) -> Result<()> {
         self.paths_within(top).iter().try_for_each(|path| self.remove(path))
     }
 
     /// Removes all, also content that a crash has left without a claim.
-    pub fn clear(&mut self) -> Result<()> {
+    pub(crate) fn clear(&mut self) -> Result<()> {
         self.remove_within(b"")?;
         self.files()?.list(b"")?.iter().try_for_each(|entry| self.remove_content(&entry.name))
     }
@@ -155,7 +155,7 @@ impl Claims {
     }
 
     /// Removes what is at a path in `files`, whatever its modes.
-    pub fn remove_content(&self, top: &[u8]) -> Result<()> {
+    pub(super) fn remove_content(&self, top: &[u8]) -> Result<()> {
         let files = self.files()?;
         let mut pending = vec![top.to_vec()];
         let mut dirs = Vec::new();
@@ -174,7 +174,7 @@ impl Claims {
     }
 
     /// Follows the rename of a real directory.
-    pub fn rename(&mut self, from: &[u8], to: &[u8]) -> Result<()> {
+    pub(crate) fn rename(&mut self, from: &[u8], to: &[u8]) -> Result<()> {
         for path in self.paths_within(from) {
             if let Some(claim) = self.by_path.remove(&path) {
                 self.insert(Claim { path: raw(&join(to, below(&path, from).unwrap_or_default())), ..claim })?;
@@ -184,7 +184,7 @@ impl Claims {
     }
 
     /// Makes the claims at and above a path durable.
-    pub fn sync(&self, path: &[u8]) -> Result<()> {
+    pub(crate) fn sync(&self, path: &[u8]) -> Result<()> {
         let claims = lineage(path).into_iter().filter_map(|path| self.get(path));
         let mut files: Vec<_> = claims.map(|claim| self.file(claim)).collect();
         files.extend([CLAIMS, FILES, json::RECORD, ".", ".."].map(|name| self.home.join(name)));
@@ -192,7 +192,7 @@ impl Claims {
     }
 
     /// Returns how the overlay differs from what it covers, by path, and adds its content to `blobs`.
-    pub fn changes(&self, blobs: &Blobs) -> Result<Vec<Change>> {
+    pub(crate) fn changes(&self, blobs: &Blobs) -> Result<Vec<Change>> {
         let _access = OwnerAccess::begin();
         let files = self.files()?;
         let mut results: BTreeMap<_, _> = self.by_path.keys().map(|path| (path.clone(), None)).collect();

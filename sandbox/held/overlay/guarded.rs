@@ -13,7 +13,7 @@ use super::secrets::Shown;
 impl Overlay {
     /// Returns the first of `paths` that the run cannot simply read and change. They start at the project, and are those
     /// of a directory and of all in it, parents first.
-    pub fn first_guarded(&self, paths: &[&[u8]]) -> Result<Option<Vec<u8>>> {
+    pub(crate) fn first_guarded(&self, paths: &[&[u8]]) -> Result<Option<Vec<u8>>> {
         let Some((top, inside)) = paths.split_first() else { return Ok(None) };
         let top_in_view = join(&self.project.origin.project(), top);
         let rules = self.project.rules_at(&top_in_view)?;

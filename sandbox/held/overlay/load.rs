@@ -12,7 +12,7 @@ use crate::change::{Change, Content, Edit, Original, State, Version, bytes};
 use crate::config::{Config, is_config_path};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Loaded {
+pub(crate) enum Loaded {
     Shown,
     /// The real file has it already.
     InPlace,
@@ -22,7 +22,7 @@ pub enum Loaded {
 
 impl Overlay {
     /// Changes must come in the order of their paths. The caller has the lock.
-    pub fn load(&self, change: &Change) -> Result<Loaded> {
+    pub(crate) fn load(&self, change: &Change) -> Result<Loaded> {
         let path = change.path();
         let dir = self.project.real.find(split(path).0)?;
         // The substitute of a directory must exist before anything changes in it.

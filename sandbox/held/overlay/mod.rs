@@ -1,6 +1,6 @@
 //! [`Overlay`]: what one run sees in place of the real files, while it is in progress.
 
-pub mod claims;
+pub(crate) mod claims;
 mod guarded;
 mod load;
 mod secrets;
@@ -24,12 +24,11 @@ use parking_lot::{Condvar, Mutex, ReentrantMutex, ReentrantMutexGuard, RwLock};
 use self::claims::{Claim, Claims, FILES};
 use self::secrets::{Secrets, Shown};
 use super::blobs::Blobs;
-use super::change::Paths;
-use super::change::{Change, Original, bytes};
+use super::change::{Change, Original, Paths, bytes};
 use super::origin::Origin;
 use super::path_fs::{self, PathFs};
 
-pub use self::load::Loaded;
+pub(crate) use self::load::Loaded;
 
 /// An overlay has one of these indexes in the ids of its files. It gets the next after each restart of the daemon, so that
 /// the ids from before are stale.
@@ -38,14 +37,14 @@ const INDEXES: std::ops::Range<u16> = 0xFE00..0xFF00;
 const INDEXES_BELOW: usize = 0x3E00;
 const WRITER_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_WITHHELD: usize = 100;
-pub const SCRATCH: &str = "scratch";
+pub(crate) const SCRATCH: &str = "scratch";
 
 /// Whether an id of a view is that of a file in its overlay.
 pub fn is_held_file(file: FileId) -> bool {
     INDEXES.contains(&file.zone().0)
 }
 
-pub type Listener = Box<dyn Fn(&Invalidation<'_>) + Send + Sync>;
+pub(crate) type Listener = Box<dyn Fn(&Invalidation<'_>) + Send + Sync>;
 
 /// Why names of a run lead to other files than the client of a server would expect.
 #[derive(Clone, Copy)]
@@ -57,13 +56,13 @@ pub enum OverlayChange {
 }
 
 /// The real files of a run, and its rules.
-pub struct Project {
+pub(crate) struct Project {
     pub origin: Origin,
     pub guard: ViewGuard,
     pub real: PathFs,
 }
 
-pub struct Overlay {
+pub(crate) struct Overlay {
     pub project: Project,
     pub blobs: Blobs,
     /// The content of the claims, by slot.
@@ -98,19 +97,19 @@ pub struct Overlay {
 
 /// Wakes a thread. Several events before it looks count as one.
 #[derive(Default)]
-pub struct Signal {
+pub(crate) struct Signal {
     is_raised: Mutex<bool>,
     changed: Condvar,
 }
 
 impl Signal {
-    pub fn raise(&self) {
+    pub(crate) fn raise(&self) {
         *self.is_raised.lock() = true;
         self.changed.notify_all();
     }
 
     /// Waits until it is raised, and lowers it. Returns `false` after the timeout.
-    pub fn take_within(&self, timeout: Duration) -> bool {
+    pub(crate) fn take_within(&self, timeout: Duration) -> bool {
         let mut is_raised = self.is_raised.lock();
         self.changed.wait_while_for(&mut is_raised, |is_raised| !*is_raised, timeout);
         std::mem::take(&mut *is_raised)
@@ -118,13 +117,13 @@ impl Signal {
 }
 
 #[derive(Default)]
-pub struct Announced {
+pub(crate) struct Announced {
     pub changes: Vec<Change>,
     pub flagged: Paths,
 }
 
 /// What a name in a real directory leads to.
-pub enum Cover {
+pub(crate) enum Cover {
     /// Whatever the view has.
     Real,
     /// Nothing, although there is a secret.
@@ -133,13 +132,13 @@ pub enum Cover {
 }
 
 impl Project {
-    pub fn new(origin: Origin, guard: ViewGuard) -> Project {
+    pub(crate) fn new(origin: Origin, guard: ViewGuard) -> Project {
         let real = PathFs { fs: guard.unfiltered.clone(), root: guard.root, replace: Box::new(guard.replacements()) };
         Project { origin, guard, real }
     }
 
     /// The rules at a path, which need not exist.
-    pub fn rules_at(&self, path: &[u8]) -> Result<PathRules> {
+    pub(crate) fn rules_at(&self, path: &[u8]) -> Result<PathRules> {
         let mut dir: Option<Resolved<'_>> = None;
         let id = |dir: &Option<Resolved<'_>>| dir.as_ref().map_or(self.real.root, Resolved::id);
         let mut rest = path;
@@ -159,7 +158,7 @@ impl Project {
 
 impl Overlay {
     /// Makes an empty one in the folder of a run, whose daemon has been restarted so many times.
-    pub fn new(project: Project, home: &Path, restarts: usize) -> Result<Overlay> {
+    pub(crate) fn new(project: Project, home: &Path, restarts: usize) -> Result<Overlay> {
         let mut claims = Claims::open(home)?;
         claims.clear()?;
         let host_fs = path_fs::serve(Tree::open(&home.join(FILES), None)?, &home.join(SCRATCH))?;
@@ -196,18 +195,18 @@ impl Overlay {
         })
     }
 
-    pub fn lock(&self) -> ReentrantMutexGuard<'_, ()> {
+    pub(crate) fn lock(&self) -> ReentrantMutexGuard<'_, ()> {
         self.turn.lock()
     }
 
     /// Locks it, if possible at a moment when no file is open for writing. Linux reports a close a little after it.
-    pub fn lock_without_writers(&self) -> ReentrantMutexGuard<'_, ()> {
+    pub(crate) fn lock_without_writers(&self) -> ReentrantMutexGuard<'_, ()> {
         self.closed.wait_while_for(&mut self.writers.lock(), |writers| !writers.is_empty(), WRITER_TIMEOUT);
         self.lock()
     }
 
     /// Locks it for a call of the run, which must still have its rights.
-    pub fn enter(&self) -> Result<ReentrantMutexGuard<'_, ()>> {
+    pub(crate) fn enter(&self) -> Result<ReentrantMutexGuard<'_, ()>> {
         let turn = self.lock();
         if self.has_ended.load(Ordering::SeqCst) {
             return Err(Error::AccessDenied);
@@ -216,7 +215,7 @@ impl Overlay {
     }
 
     /// The path at which the run sees one of the overlay's files, unless that has lost its name.
-    pub fn path_of(&self, file: FileId) -> Option<Vec<u8>> {
+    pub(crate) fn path_of(&self, file: FileId) -> Option<Vec<u8>> {
         let mut at = FileId::new(ZoneIndex(0), file.ino());
         let mut rest = Vec::new();
         loop {
@@ -230,13 +229,13 @@ impl Overlay {
     }
 
     /// Whether a name needs nothing but the view, as most do.
-    pub fn is_ordinary(&self, rules: &PathRules) -> bool {
+    pub(crate) fn is_ordinary(&self, rules: &PathRules) -> bool {
         let claims = self.claims.read();
         !rules.is_secret() && !rules.is_inspected() && rules.on_write() != Effect::Held && claims.has_none_at(rules)
     }
 
     /// Says what a name in a real directory leads to, and makes or renews its substitute. The caller has the lock.
-    pub fn cover(&self, dir: FileId, rules: &PathRules) -> Result<Cover> {
+    pub(crate) fn cover(&self, dir: FileId, rules: &PathRules) -> Result<Cover> {
         let path = rules.path();
         let mut claim = self.claims.read().get(&path).cloned();
         if let Some(own) = claim.take_if(|claim| claim.substitute_of.is_none()) {
@@ -304,7 +303,7 @@ impl Overlay {
     }
 
     /// Runs a change of the slot that stands for a path. If that succeeds, the path is claimed as long as it needs to be.
-    pub fn with_claim<T>(
+    pub(crate) fn with_claim<T>(
         &self,
         rules: &PathRules,
         cover: Cover,
@@ -334,19 +333,19 @@ impl Overlay {
     }
 
     /// The name under which a real file is inspected, if it is.
-    pub fn inspected_name(&self, file: FileId) -> Option<Vec<u8>> {
+    pub(crate) fn inspected_name(&self, file: FileId) -> Option<Vec<u8>> {
         let names = self.project.guard.of_file(file).ok()?;
         names.iter().find(|rules| rules.is_inspected()).map(|rules| file_name(&rules.path()).to_vec())
     }
 
-    pub fn note_written(&self, file: FileId) {
+    pub(crate) fn note_written(&self, file: FileId) {
         if let Some(name) = self.inspected_name(file) {
             self.secrets.lock().note_written(&self.project, file, &name);
         }
     }
 
     /// Whether it can be made anew without disturbing a program: it has no directory, lock file or writer.
-    pub fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_at_rest(&self) -> bool {
         let claims = self.claims.read();
         let is_dir = |claim: &Claim| self.files.is_dir(claim.slot.as_bytes()) != Ok(false);
         let is_in_use = |path: &Vec<u8>| path.ends_with(b".lock") || claims.get(path).is_some_and(is_dir);
@@ -354,24 +353,24 @@ impl Overlay {
     }
 
     /// Whether the run sees its own version of a path, or of a directory above it.
-    pub fn is_claimed(&self, path: &[u8]) -> bool {
+    pub(crate) fn is_claimed(&self, path: &[u8]) -> bool {
         let claims = self.claims.read();
         lineage(path).into_iter().any(|at| claims.get(at).is_some_and(|claim| claim.substitute_of.is_none()))
     }
 
     /// Whether git may have committed any of its files, now or earlier.
-    pub fn has_held_working_files(&self) -> bool {
+    pub(crate) fn has_held_working_files(&self) -> bool {
         let paths = self.claims.read().paths_within(b"");
         paths.iter().any(|path| names(path).all(|name| name != b".git") && self.is_claimed(path))
             || !self.flagged.lock().is_empty()
     }
 
-    pub fn has_content(&self, claim: &Claim) -> Result<bool> {
+    pub(crate) fn has_content(&self, claim: &Claim) -> Result<bool> {
         Ok(self.files.child(self.files.root, claim.slot.as_bytes())?.is_some())
     }
 
     /// The names that Linux may have cached at some paths, to be invalidated once those have changed.
-    pub fn cached_names<'a>(&self, paths: impl IntoIterator<Item = &'a [u8]>) -> Vec<CachedName> {
+    pub(crate) fn cached_names<'a>(&self, paths: impl IntoIterator<Item = &'a [u8]>) -> Vec<CachedName> {
         let mut cached = Vec::new();
         for path in paths {
             let (dir, name) = split(path);
@@ -384,7 +383,7 @@ impl Overlay {
     }
 
     /// Logs that the run has got a substitute for a secret, or nothing.
-    pub fn note_withheld(&self, rules: &PathRules, op: &str) {
+    pub(crate) fn note_withheld(&self, rules: &PathRules, op: &str) {
         self.project.guard.record_denial(rules, op);
         let mut withheld = self.withheld.lock();
         if withheld.len() < MAX_WITHHELD {
@@ -392,14 +391,14 @@ impl Overlay {
         }
     }
 
-    pub fn tell_client(&self, change: OverlayChange) {
+    pub(crate) fn tell_client(&self, change: OverlayChange) {
         if let Some(listener) = self.client_listener.get() {
             listener(change);
         }
     }
 
     /// The caller must not have the lock, for which a call in one of these directories may be waiting.
-    pub fn invalidate(&self, names: &[CachedName]) {
+    pub(crate) fn invalidate(&self, names: &[CachedName]) {
         self.tell_client(OverlayChange::Renewed);
         let Some(listener) = self.listener.get() else { return };
         for CachedName { dir, name, file } in names {
@@ -408,7 +407,7 @@ impl Overlay {
     }
 }
 
-pub struct CachedName {
+pub(crate) struct CachedName {
     dir: FileId,
     name: Vec<u8>,
     file: Option<FileId>,

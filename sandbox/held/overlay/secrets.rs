@@ -48,19 +48,19 @@ const EXAMPLES: [&str; 5] = ["example", "sample", "template", "dist", "defaults"
 const MIN_PHRASES: usize = 2;
 const MIN_KEY_BYTES: usize = 16;
 
-pub enum Shown {
+pub(crate) enum Shown {
     Real,
     Nothing,
     /// By path. The substitute of a directory has several.
     Substitute(BTreeMap<Vec<u8>, Substitute>),
 }
 
-pub struct Substitute {
+pub(crate) struct Substitute {
     pub version: Version,
     pub original: Original,
 }
 
-pub struct Verdict {
+pub(crate) struct Verdict {
     pub shown: Shown,
     /// The path of the index, if a change of that could change the verdict.
     index: Option<Vec<u8>>,
@@ -69,7 +69,7 @@ pub struct Verdict {
 }
 
 #[derive(Default)]
-pub struct Secrets {
+pub(crate) struct Secrets {
     verdicts: HashMap<Vec<u8>, Arc<Verdict>>,
     /// The untracked files that the run has seen without their credentials.
     filtered: BTreeSet<Vec<u8>>,
@@ -203,7 +203,7 @@ fn stamp(project: &Project, file: &Inode, index: Option<&[u8]>) -> Result<u64> {
 
 impl Secrets {
     /// Notes that the run has written a real file, or has had it under a name that is not inspected.
-    pub fn note_written(&mut self, project: &Project, file: FileId, name: &[u8]) {
+    pub(super) fn note_written(&mut self, project: &Project, file: FileId, name: &[u8]) {
         if let Ok(content) = read(project, file)
             && (dotenv::is_file_name(name) || inspect(name, &content) != Finding::Harmless)
             && let Ok(blob) = Blob::of(&mut &content[..])
@@ -214,7 +214,7 @@ impl Secrets {
     }
 
     /// The files that the run has seen without their credentials, and that git has begun to track since.
-    pub fn staged_without_secrets(&self, project: &Project) -> Vec<Vec<u8>> {
+    pub(crate) fn staged_without_secrets(&self, project: &Project) -> Vec<Vec<u8>> {
         let is_staged = |path: &[u8]| {
             let repository = Repository::around(&project.real, &project.origin, split(path).0)?;
             let index = Index::read(&Subtree { files: &project.real, dir: &repository.git_dir }).ok()??;
@@ -223,7 +223,13 @@ impl Secrets {
         self.filtered.iter().filter(|path| !is_config_path(path) && is_staged(path) == Some(true)).cloned().collect()
     }
 
-    pub fn judge(&mut self, project: &Project, blobs: &Blobs, rules: &PathRules, file: &Attr) -> Result<Arc<Verdict>> {
+    pub(super) fn judge(
+        &mut self,
+        project: &Project,
+        blobs: &Blobs,
+        rules: &PathRules,
+        file: &Attr,
+    ) -> Result<Arc<Verdict>> {
         let path = rules.path();
         if !rules.is_secret() && self.writing.values().any(|open| *open == file.node) {
             return Ok(Arc::new(Verdict { shown: Shown::Real, index: None, stamp: 0 }));

@@ -3,8 +3,8 @@
 //! Every rule is an allow-list, and an error while checking one leaves the change held.
 
 mod git_dirs;
-pub mod provenance;
-pub mod settings;
+pub(crate) mod provenance;
+pub(crate) mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use super::overlay::Project;
 use super::repository::Repository;
 
 /// The changes of one overlay, and what has been decided about them so far.
-pub struct Review<'a> {
+pub(crate) struct Review<'a> {
     project: &'a Project,
     blobs: &'a Blobs,
     changes: &'a [Change],
@@ -36,7 +36,7 @@ pub struct Review<'a> {
 }
 
 impl<'a> Review<'a> {
-    pub fn new(project: &'a Project, blobs: &'a Blobs, changes: &'a [Change]) -> Review<'a> {
+    pub(crate) fn new(project: &'a Project, blobs: &'a Blobs, changes: &'a [Change]) -> Review<'a> {
         let mut by_path = BTreeMap::<_, Vec<_>>::new();
         for (index, change) in changes.iter().enumerate() {
             by_path.entry(change.path().to_vec()).or_default().push(index);
@@ -53,7 +53,7 @@ impl<'a> Review<'a> {
     }
 
     /// Returns the indexes of the safe changes. Without `trust`, no checkout is.
-    pub fn choose(mut self, inherited: &ChangeSet<'_>, trust: Option<&mut Trust<'_>>) -> BTreeSet<usize> {
+    pub(crate) fn choose(mut self, inherited: &ChangeSet<'_>, trust: Option<&mut Trust<'_>>) -> BTreeSet<usize> {
         // Outer git directories come before those inside them.
         for change in self.changes.iter().filter(|change| change.adds_directory()) {
             self.review_git_dir(change.path());

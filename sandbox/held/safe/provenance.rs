@@ -20,13 +20,13 @@ use crate::repository::{Repository, Tips};
 /// The most changed entries of trees that one comparison visits.
 const MAX_COMPARED: usize = 200_000;
 const MAX_PATH_BYTES: usize = 4096;
-pub const HEAD: &str = "HEAD";
+pub(crate) const HEAD: &str = "HEAD";
 const LOCAL: &str = "refs/heads/";
 
 /// What the runs of a project have written. It outlasts them.
 #[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Provenance {
+pub(crate) struct Provenance {
     /// Each is a [`label`].
     distrusted: BTreeSet<String>,
     /// The tips whose trees could not be compared.
@@ -35,7 +35,7 @@ pub struct Provenance {
     pub written: BTreeSet<String>,
 }
 
-pub struct Trust<'a> {
+pub(crate) struct Trust<'a> {
     pub provenance: &'a mut Provenance,
     /// From before the run.
     pub before: &'a Tips,
@@ -52,7 +52,7 @@ fn label(path: &[u8], entry: Option<TreeEntry>) -> String {
 }
 
 /// What a commit of a version would have.
-pub fn entry_for(
+pub(crate) fn entry_for(
     version: Option<&Version>,
     objects: &Commits<'_>,
     blobs: &Blobs,
@@ -80,7 +80,7 @@ impl Trust<'_> {
     }
 
     /// Whether the result of a change is what one of the owner's branches has at `path`.
-    pub fn is_at_tip(&self, objects: &Commits<'_>, blobs: &Blobs, path: &[u8], change: &Change) -> bool {
+    pub(super) fn is_at_tip(&self, objects: &Commits<'_>, blobs: &Blobs, path: &[u8], change: &Change) -> bool {
         // A link may lead to a file that the run has written.
         !change.result().is_some_and(Version::is_symlink)
             && entry_for(change.result(), objects, blobs).is_ok_and(|entry| self.is_trusted(objects, path, entry))
@@ -88,7 +88,7 @@ impl Trust<'_> {
 
     /// Whether a change replaces a committed version with that of one of the owner's branches. If so, the version that the
     /// owner has had in place is trusted from now on.
-    pub fn take_checkout(&mut self, objects: &Commits<'_>, blobs: &Blobs, path: &[u8], change: &Change) -> bool {
+    pub(super) fn take_checkout(&mut self, objects: &Commits<'_>, blobs: &Blobs, path: &[u8], change: &Change) -> bool {
         let Ok(base) = entry_for(change.base(), objects, blobs) else { return false };
         let has =
             |commit: Option<&String>, entry| commit.is_some_and(|commit| objects.at(commit, path).ok() == Some(entry));
@@ -103,7 +103,7 @@ impl Trust<'_> {
     }
 
     /// Distrusts what the refs that have moved bring to held paths. Returns those paths of all but the remote branches.
-    pub fn examine_commits(&mut self, project: &Project, repository: &Repository) -> BTreeSet<Vec<u8>> {
+    pub(crate) fn examine_commits(&mut self, project: &Project, repository: &Repository) -> BTreeSet<Vec<u8>> {
         let known: HashSet<_> =
             self.before.iter().filter(|(name, _)| name.starts_with(LOCAL)).map(|(_, commit)| commit).collect();
         let moved: Vec<_> = self

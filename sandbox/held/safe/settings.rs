@@ -38,7 +38,7 @@ fn is_network_url(url: &str) -> bool {
 }
 
 /// Whether a held setting may be in effect in a later run.
-pub fn is_inert(key: &Key) -> bool {
+pub(crate) fn is_inert(key: &Key) -> bool {
     let runs_program =
         COMMAND_KEYS.contains(&&*key.name) || ["uploadpack", "receivepack", "vcs", "update"].contains(&&*key.name);
     match &*key.section {

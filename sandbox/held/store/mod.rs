@@ -28,19 +28,16 @@ use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-pub use self::report::{News, Report};
 pub use self::review::{Action, Outcome, Selection, Which};
 use self::steps::Revision;
 use super::blobs::Blobs;
-use super::change::Paths;
-use super::change::{Change, ChangeSet, State, bytes, raw};
-use super::committed;
-use super::json;
+use super::change::{Change, ChangeSet, Paths, State, bytes, raw};
 use super::origin::Origin;
 use super::overlay::claims::Claims;
 use super::overlay::{Overlay, SCRATCH};
 use super::path_fs::PathFs;
 use super::repository::Tips;
+use super::{committed, json};
 
 /// The held changes of a volume's runs.
 pub struct HeldStore(Mutex<Store>);

@@ -12,7 +12,7 @@ use crate::committed::checked_out;
 
 /// The entries of one target on both sides of an undo, oldest first.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Replaced {
+pub(crate) struct Replaced {
     pub before: Vec<Change>,
     pub after: Vec<Change>,
 }

@@ -53,14 +53,14 @@ fn about_held(origin: &Origin, names: Vec<String>) -> Option<String> {
 
 /// The changes of one earlier run that a run does not see.
 #[derive(Default)]
-pub struct LeftOut {
+pub(crate) struct LeftOut {
     pub inactive: Vec<Change>,
     pub displaced: Vec<Change>,
     pub masked: Vec<Change>,
 }
 
 impl LeftOut {
-    pub fn notices(&self, origin: &Origin, run: u64) -> Vec<String> {
+    pub(super) fn notices(&self, origin: &Origin, run: u64) -> Vec<String> {
         let flag = format!(" --run {run}");
         let mut notices = Vec::from_iter(about_masked(origin, &self.masked, &flag));
         if !self.inactive.is_empty() {
@@ -88,7 +88,7 @@ fn about_masked(origin: &Origin, changes: &[Change], flag: &str) -> Option<Strin
 }
 
 /// Names the command that keeps skills, answers to requests for permission, and an agent's other settings.
-pub fn about_settings<'a>(origin: &Origin, changes: impl IntoIterator<Item = &'a Change>) -> Option<String> {
+pub(super) fn about_settings<'a>(origin: &Origin, changes: impl IntoIterator<Item = &'a Change>) -> Option<String> {
     let paths = arguments(origin, changes);
     (!paths.is_empty()).then(|| format!(
         "the next run will not have these settings, skills or permission answers. To keep them: `nexus-fuse accept --run {} {paths}`",
@@ -96,7 +96,7 @@ pub fn about_settings<'a>(origin: &Origin, changes: impl IntoIterator<Item = &'a
     ))
 }
 
-pub fn about_flags(origin: &Origin, flagged: Result<Paths>) -> Option<String> {
+pub(super) fn about_flags(origin: &Origin, flagged: Result<Paths>) -> Option<String> {
     match flagged {
         Ok(paths) if paths.is_empty() => None,
         Ok(paths) => Some(format!(
@@ -156,7 +156,7 @@ fn names<'a>(origin: &Origin, changes: impl IntoIterator<Item = &'a Change>) -> 
     names
 }
 
-pub fn describe<'a>(origin: &Origin, changes: impl IntoIterator<Item = &'a Change>) -> String {
+pub(super) fn describe<'a>(origin: &Origin, changes: impl IntoIterator<Item = &'a Change>) -> String {
     first(names(origin, changes))
 }
 

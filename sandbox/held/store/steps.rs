@@ -12,7 +12,7 @@ use crate::change::{Change, ChangeSet, State, Target};
 
 /// A change of a run's list that was not the run's own.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Revision {
+pub(crate) struct Revision {
     /// The first checkpoint after it, or [`u32::MAX`].
     next_point: u32,
     pub before: Vec<Change>,
@@ -20,7 +20,7 @@ pub struct Revision {
 }
 
 /// The change of each target that counts in a list.
-pub fn latest(list: &[Change]) -> BTreeMap<Target, &Change> {
+pub(super) fn latest(list: &[Change]) -> BTreeMap<Target, &Change> {
     let counting = list.iter().filter(|change| change.state != State::Undone);
     counting.map(|change| (change.target(), change)).collect()
 }

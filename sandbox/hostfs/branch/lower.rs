@@ -14,27 +14,27 @@ use nexus_kernel::Result;
 use crate::disk::{Digest, Listed, Root, read_range, split};
 use crate::record::Record;
 
-pub const FROZEN: &str = "frozen";
+pub(super) const FROZEN: &str = "frozen";
 
-pub struct Lower {
+pub(crate) struct Lower {
     host: Arc<Root>,
     frozen: Option<Arc<Root>>,
     /// The live names in each frozen directory.
     live: HashMap<Vec<u8>, HashSet<Vec<u8>>>,
 }
 
-pub fn hash_of_name(name: &[u8]) -> u64 {
+pub(super) fn hash_of_name(name: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(name)
 }
 
 /// Sums up what a git index stages. `git status` rewrites the file, and leaves this as it is.
-pub fn digest_of_staged(root: &Root, index: &[u8]) -> Option<Digest> {
+pub(super) fn digest_of_staged(root: &Root, index: &[u8]) -> Option<Digest> {
     let bytes = read_range(&root.locate(index).ok()?.open_regular().ok()?, 0, MAX_INDEX_BYTES).ok()?;
     Some(Digest::of_bytes(&Index::parse(&bytes)?.without_caches().encode()))
 }
 
 impl Lower {
-    pub fn open(host: &Arc<Root>, home: &Path, record: &Record) -> Result<Lower> {
+    pub(super) fn open(host: &Arc<Root>, home: &Path, record: &Record) -> Result<Lower> {
         let mut lower = Lower { host: host.clone(), frozen: None, live: HashMap::new() };
         if let Some(live) = &record.live {
             lower.frozen = Some(Arc::new(Root::open(&home.join(FROZEN))?));
@@ -45,20 +45,20 @@ impl Lower {
         Ok(lower)
     }
 
-    pub fn is_frozen(&self, path: &[u8]) -> bool {
+    pub(crate) fn is_frozen(&self, path: &[u8]) -> bool {
         let is_live = |(dir, name)| self.live.get::<[u8]>(dir).is_some_and(|names| names.contains::<[u8]>(name));
         self.frozen.is_some() && !lineage(path).into_iter().map(split).any(is_live)
     }
 
     /// The directory that has a path.
-    pub fn root(&self, path: &[u8]) -> &Arc<Root> {
+    pub(crate) fn root(&self, path: &[u8]) -> &Arc<Root> {
         match &self.frozen {
             Some(frozen) if self.is_frozen(path) => frozen,
             _ => &self.host,
         }
     }
 
-    pub fn list(&self, dir: &[u8]) -> Result<Vec<Listed>> {
+    pub(super) fn list(&self, dir: &[u8]) -> Result<Vec<Listed>> {
         let mut entries = self.root(dir).list(dir)?;
         for name in self.live.get(dir).into_iter().flatten() {
             let status = self.host.status(&join(dir, name)).ok().flatten();
@@ -68,7 +68,7 @@ impl Lower {
     }
 
     /// Whether a path existed at the start of the branch. That is not known in what git ignored.
-    pub fn existed_at_start(&self, record: &Record, path: &[u8]) -> Result<Option<bool>> {
+    pub(crate) fn existed_at_start(&self, record: &Record, path: &[u8]) -> Result<Option<bool>> {
         if self.is_frozen(path) {
             return Ok(Some(self.root(path).status(path)?.is_some()));
         }
@@ -82,7 +82,7 @@ impl Lower {
     }
 
     /// Whether the file at a path may be another than at the start of the branch.
-    pub fn has_changed_since_start(&self, record: &Record, path: &[u8]) -> Result<bool> {
+    pub(super) fn has_changed_since_start(&self, record: &Record, path: &[u8]) -> Result<bool> {
         if self.is_frozen(path) {
             return Ok(false);
         }

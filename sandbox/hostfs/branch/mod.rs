@@ -115,11 +115,6 @@ impl Branch {
         start::start(&host, &project, &mut Journal::open(home)?, Some(&Root::open(&frozen)?))
     }
 
-    /// The space that the saved bases of its changes take.
-    pub fn saved_bytes(&self) -> u64 {
-        self.store.used_bytes()
-    }
-
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }

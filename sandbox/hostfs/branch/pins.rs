@@ -18,24 +18,24 @@ use crate::disk::{Memo, Root, split};
 use crate::record::{Entry, Pin};
 
 /// How often a unit is compared with its copy before it counts as never holding still.
-pub const MAX_PASSES: usize = 16;
+pub(super) const MAX_PASSES: usize = 16;
 /// How long a git command of the owner's may take between moving a ref and writing the index.
 const GIT_COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Whether a path from a git directory is among the objects of that repository or of a submodule.
-pub fn is_object_store(inner: &[u8]) -> bool {
+pub(crate) fn is_object_store(inner: &[u8]) -> bool {
     let mut outside_refs = names(inner).take_while(|name| !matches!(*name, b"refs" | b"logs"));
     outside_refs.any(|name| matches!(name, b"objects" | b"lfs" | b"annex"))
 }
 
 /// Whether a branch shows the host's current file at a path from a git directory.
-pub fn stays_live(inner: &[u8]) -> bool {
+pub(super) fn stays_live(inner: &[u8]) -> bool {
     is_object_store(inner) || units::is_setting(RepositoryKind::Git, inner)
 }
 
 /// Waits briefly for a git command to finish. One that takes longer is waiting for an editor, and has changed nothing yet.
-pub fn wait_for_git(host: &Root, git_dir: &[u8]) {
+pub(super) fn wait_for_git(host: &Root, git_dir: &[u8]) {
     let deadline = Instant::now() + GIT_COMMAND_TIMEOUT;
     while matches!(host.status(&join(git_dir, b"index.lock")), Ok(Some(_))) && Instant::now() < deadline {
         std::thread::sleep(POLL_INTERVAL);

@@ -21,7 +21,7 @@ const MAX_DIRECTORIES: usize = 100_000;
 const MAX_QUEUED: usize = 4096;
 const COPY_THREADS: usize = 4;
 
-pub fn start(host: &Root, project: &Project, journal: &mut Journal, frozen: Option<&Root>) -> Result<()> {
+pub(super) fn start(host: &Root, project: &Project, journal: &mut Journal, frozen: Option<&Root>) -> Result<()> {
     let started = SystemClock.now();
     let mut scopes = Scopes::of_project(project)?;
     let mut copier =

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use nexus_history::rules::attributes::Attributes;
-pub use nexus_history::rules::undo::{is_dir, is_same, is_unchanged};
+pub(crate) use nexus_history::rules::undo::{is_dir, is_same, is_unchanged};
 use nexus_history::rules::{FileStat, MAX_TEXT_BYTES, undo};
 use nexus_kernel::{Error, Result};
 
@@ -39,7 +39,7 @@ pub struct File {
 
 impl Source {
     /// Whether both are the same bytes without a doubt.
-    pub fn is(&self, other: &Source) -> bool {
+    fn is(&self, other: &Source) -> bool {
         match (self, other) {
             (Source::Saved { root, name: path }, Source::Saved { root: other_root, name: other_path })
             | (Source::Live { root, path }, Source::Live { root: other_root, path: other_path }) => {
@@ -50,7 +50,7 @@ impl Source {
         }
     }
 
-    pub fn open(&self) -> Result<std::fs::File> {
+    pub(super) fn open(&self) -> Result<std::fs::File> {
         match self {
             Source::Saved { root, name: path } | Source::Live { root, path } => root.locate(path)?.open_regular(),
             Source::None | Source::Bytes(_) => Err(Error::NotFound),
@@ -58,7 +58,7 @@ impl Source {
     }
 
     /// Returns `len` bytes, or fewer at the end.
-    pub fn read_at(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
+    pub(super) fn read_at(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
         match self {
             _ if len == 0 => Ok(Vec::new()),
             Source::Bytes(bytes) => {
@@ -72,7 +72,7 @@ impl Source {
 
 impl File {
     /// Reads what a tree has at a path now.
-    pub fn now(tree: &Tree, path: &[u8]) -> Result<Option<File>> {
+    pub(super) fn now(tree: &Tree, path: &[u8]) -> Result<Option<File>> {
         let Some(branch) = &tree.branch else { return File::in_root(&tree.host, path) };
         match tree.status(path)? {
             Some(status) if status.is_below_branch => File::in_root(branch.lower.root(path), path),
@@ -81,7 +81,7 @@ impl File {
         }
     }
 
-    pub fn in_root(root: &Arc<Root>, path: &[u8]) -> Result<Option<File>> {
+    pub(super) fn in_root(root: &Arc<Root>, path: &[u8]) -> Result<Option<File>> {
         let read = root.locate(path).and_then(|file| Version::read(&file, &file.status()?, Blob::default()));
         let Some(version) = unless_absent(read)? else { return Ok(None) };
         let source =
@@ -90,7 +90,7 @@ impl File {
     }
 
     /// A version of a record, with its content if the store has that.
-    pub fn recorded(store: &Store, record: &Record, version: &Version) -> File {
+    pub(crate) fn recorded(store: &Store, record: &Record, version: &Version) -> File {
         let mut file = File { version: version.clone(), source: Source::None, digest: None };
         let Some(stored) = version.stored() else { return file };
         match store.status(stored.blob).map(|saved| saved.inode.size) {
@@ -110,44 +110,44 @@ impl File {
         File { version: Version { content, ..like.clone() }, source: Source::Bytes(bytes.into()), digest: None }
     }
 
-    pub fn size(&self) -> Option<u64> {
+    pub(super) fn size(&self) -> Option<u64> {
         self.version.stored().map(|stored| stored.size)
     }
 
-    pub fn number(&self) -> Option<FileNumber> {
+    pub(super) fn number(&self) -> Option<FileNumber> {
         self.version.stored().map(|stored| stored.number)
     }
 
     /// Unlike the device's number, this one outlasts a remount.
-    pub fn inode(&self) -> Option<u64> {
+    pub(super) fn inode(&self) -> Option<u64> {
         self.number().map(|number| number.inode)
     }
 
     /// The number of its content, if it comes from a record.
-    pub fn blob(&self) -> Option<Blob> {
+    pub(super) fn blob(&self) -> Option<Blob> {
         self.version.stored().map(|stored| stored.blob).filter(|blob| *blob != Blob::default())
     }
 
-    pub fn stat(&self) -> FileStat {
+    pub(super) fn stat(&self) -> FileStat {
         FileStat { kind: self.version.kind(), size_bytes: self.size().unwrap_or(0), mtime: self.version.mtime }
     }
 
-    pub fn is_dir(&self) -> bool {
+    pub(super) fn is_dir(&self) -> bool {
         self.version.is_dir()
     }
 
     /// Whether it can be created.
-    pub fn is_complete(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.size().is_none_or(|size| size == 0) || !matches!(self.source, Source::None)
     }
 
     /// Returns the content of a regular file, if it is known and no longer than `max_bytes`.
-    pub fn bytes(&self, max_bytes: u64) -> Option<Vec<u8>> {
+    pub(super) fn bytes(&self, max_bytes: u64) -> Option<Vec<u8>> {
         let bytes = self.source.read_at(0, self.size().filter(|size| *size <= max_bytes)?).ok()?;
         self.digest.is_none_or(|digest| digest == Digest::of_bytes(&bytes)).then_some(bytes)
     }
 
-    pub fn text(&self) -> Option<Vec<u8>> {
+    pub(super) fn text(&self) -> Option<Vec<u8>> {
         self.bytes(MAX_TEXT_BYTES).filter(|bytes| !bytes.contains(&0))
     }
 
@@ -174,7 +174,7 @@ impl File {
         }
     }
 
-    pub fn compute_digest(&self) -> Option<Digest> {
+    pub(super) fn compute_digest(&self) -> Option<Digest> {
         match &self.source {
             _ if self.digest.is_some() => self.digest,
             Source::Bytes(bytes) => Some(Digest::of_bytes(bytes)),
@@ -183,12 +183,12 @@ impl File {
     }
 
     /// Whether the content is the same. Where neither it nor its digest was kept, its size and time decide.
-    pub fn has_same_content(&self, other: &File) -> bool {
+    fn has_same_content(&self, other: &File) -> bool {
         self.compare(other).unwrap_or(self.version.mtime == other.version.mtime)
     }
 
     /// Whether the content is known to be the same. The two sides of a change can have the same size and time.
-    pub fn is_unchanged_content(&self, other: &File) -> bool {
+    pub(super) fn is_unchanged_content(&self, other: &File) -> bool {
         self.compare(other) == Some(true)
     }
 }

@@ -27,11 +27,12 @@ pub use diff::{Change, Diff};
 pub use filter::Filter;
 pub use line_counts::LineCounts;
 pub use losses::losses;
-pub use merge::commits::{BranchCommits, MovedRef, merge_commits, unmerged_commits};
+pub use merge::commits::{BranchCommits, merge_commits, unmerged_commits};
 pub use merge::{MergeOutcome, MergeRequest, merge, unmerged_work};
-pub use plan::IsOpen;
 pub use reftables::reftable_changes;
 pub use undo::redo::redo;
 pub use undo::revert::{Revert, revert};
 pub use undo::{UndoOutcome, UndoRequest, force_undo, undo};
-pub use versions::{SavedVersion, saved_versions};
+#[cfg(test)]
+pub(crate) use versions::SavedVersion;
+pub use versions::saved_versions;

@@ -30,13 +30,13 @@ struct Found {
 }
 
 /// Git and builds replace their files all the time, and nobody renames one.
-pub fn is_searched(path: &[u8]) -> bool {
+pub(super) fn is_searched(path: &[u8]) -> bool {
     !names(path).any(|name| name == GIT) && build_directory_above(path).is_none()
 }
 
 /// The renames that have been followed.
 #[derive(Default)]
-pub struct Followed {
+pub(crate) struct Followed {
     pub new_paths: HashMap<Vec<u8>, Vec<u8>>,
     old_paths: HashMap<Vec<u8>, Vec<u8>>,
 }
@@ -48,12 +48,12 @@ fn translate(renames: &HashMap<Vec<u8>, Vec<u8>>, path: &[u8]) -> Vec<u8> {
 
 impl Followed {
     /// Where the steps of a path are now.
-    pub fn new_path(&self, path: &[u8]) -> Vec<u8> {
+    pub(super) fn new_path(&self, path: &[u8]) -> Vec<u8> {
         translate(&self.new_paths, path)
     }
 
     /// Where the steps of a path come from.
-    pub fn old_path(&self, path: &[u8]) -> Vec<u8> {
+    pub(super) fn old_path(&self, path: &[u8]) -> Vec<u8> {
         translate(&self.old_paths, path)
     }
 
@@ -65,13 +65,13 @@ impl Followed {
 }
 
 /// The branch that is being merged, and the paths that its filter covers.
-pub struct Merging<'a> {
+pub(crate) struct Merging<'a> {
     pub branch: &'a Branch,
     pub scopes: &'a mut Scopes,
 }
 
 /// Returns the path of each directory that a search finds.
-pub fn find_directories(tree: &Tree) -> HashMap<DirectoryId, Vec<u8>> {
+pub(super) fn find_directories(tree: &Tree) -> HashMap<DirectoryId, Vec<u8>> {
     directories_by_id(&search(tree))
 }
 
@@ -80,7 +80,7 @@ fn directories_by_id(all: &[Found]) -> HashMap<DirectoryId, Vec<u8>> {
 }
 
 impl Changes {
-    pub fn follow_our_renames(&mut self, tree: &Tree, mut merging: Option<Merging<'_>>) -> Result<Followed> {
+    pub(super) fn follow_our_renames(&mut self, tree: &Tree, mut merging: Option<Merging<'_>>) -> Result<Followed> {
         let mut followed = Followed::default();
         let dirs = self.missing_directories(tree)?;
         if dirs.is_empty() && self.missing_files(tree)?.is_empty() {

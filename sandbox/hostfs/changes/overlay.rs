@@ -10,9 +10,9 @@ use nexus_kernel::{Error, Result, Timestamp};
 use super::file::File;
 
 /// The state of some paths. `None` stands for no file.
-pub type State = BTreeMap<Vec<u8>, Option<File>>;
+pub(crate) type State = BTreeMap<Vec<u8>, Option<File>>;
 
-pub struct Overlay<'a, T> {
+pub(crate) struct Overlay<'a, T> {
     pub paths: &'a BTreeMap<Vec<u8>, T>,
     pub file: fn(&T) -> Option<&File>,
     /// Has the other paths. Without it, only the directories above `paths` exist.
@@ -20,7 +20,7 @@ pub struct Overlay<'a, T> {
 }
 
 impl<'a> Overlay<'a, Option<File>> {
-    pub fn of(paths: &'a State, lower: Option<&'a dyn Files>) -> Self {
+    pub(super) fn of(paths: &'a State, lower: Option<&'a dyn Files>) -> Self {
         Overlay { paths, file: Option::as_ref, lower }
     }
 }

@@ -19,12 +19,12 @@ use crate::disk::{FileNumber, split};
 use crate::record::Version;
 use crate::tree::Tree;
 
-pub type Outcome = nexus_history::rules::undo::Outcome<File>;
+pub(crate) type Outcome = nexus_history::rules::undo::Outcome<File>;
 
 /// Says whether a program has a file open.
-pub type IsOpen<'a> = dyn Fn(FileNumber) -> bool + 'a;
+pub(crate) type IsOpen<'a> = dyn Fn(FileNumber) -> bool + 'a;
 
-pub struct Plan<'a> {
+pub(crate) struct Plan<'a> {
     pub tree: &'a Tree,
     pub changes: &'a Changes,
     pub units: &'a Units,
@@ -35,7 +35,7 @@ pub struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     /// Plans each path by itself.
-    pub fn new(tree: &'a Tree, changes: &'a Changes, units: &'a Units, policy: Policy) -> Result<Plan<'a>> {
+    pub(super) fn new(tree: &'a Tree, changes: &'a Changes, units: &'a Units, policy: Policy) -> Result<Plan<'a>> {
         let mut plan = Plan { tree, changes, units, policy, outcomes: BTreeMap::new(), notes: Vec::new() };
         for (path, steps) in &changes.steps {
             plan.outcomes.insert(path.clone(), carry(File::now(tree, path)?, steps, policy));
@@ -44,32 +44,32 @@ impl<'a> Plan<'a> {
     }
 
     /// The paths that change, parents first.
-    pub fn changed(&self) -> impl DoubleEndedIterator<Item = (&Vec<u8>, &Outcome)> {
+    pub(super) fn changed(&self) -> impl DoubleEndedIterator<Item = (&Vec<u8>, &Outcome)> {
         self.outcomes.iter().filter(|(_, outcome)| outcome.is_change())
     }
 
     /// The tree as the plan would leave it, before any directory moves as a whole.
-    pub fn result(&self) -> Overlay<'_, Outcome> {
+    pub(super) fn result(&self) -> Overlay<'_, Outcome> {
         Overlay { paths: &self.outcomes, file: |outcome| outcome.result.as_ref(), lower: Some(self.tree) }
     }
 
     /// Returns where a path is once the directories have moved.
-    pub fn final_path(&self, path: &[u8]) -> Vec<u8> {
+    pub(super) fn final_path(&self, path: &[u8]) -> Vec<u8> {
         self.changes.moves.iter().find_map(|moved| moved.apply(path)).unwrap_or_else(|| path.to_vec())
     }
 
     /// The outcome of a path, which need not have any steps.
-    pub fn at(&mut self, path: &[u8]) -> Result<&mut Outcome> {
+    pub(super) fn at(&mut self, path: &[u8]) -> Result<&mut Outcome> {
         let now = if self.outcomes.contains_key(path) { None } else { File::now(self.tree, path)? };
         Ok(self.outcomes.entry(path.to_vec()).or_insert_with(|| Outcome::unchanged(now)))
     }
 
-    pub fn note(&mut self, path: &[u8], text: String) {
+    pub(super) fn note(&mut self, path: &[u8], text: String) {
         self.notes.push(UndoNote { path: reported(&self.final_path(path)), text });
     }
 
     /// Leaves a path as it is, and so the file that would have moved there.
-    pub fn hold(&mut self, path: &[u8]) {
+    pub(super) fn hold(&mut self, path: &[u8]) {
         let source = self.outcomes.get(path).and_then(|outcome| outcome.moved_from.clone());
         for path in source.as_deref().into_iter().chain([path]) {
             if let Some(outcome) = self.outcomes.get_mut(path) {
@@ -78,13 +78,13 @@ impl<'a> Plan<'a> {
         }
     }
 
-    pub fn report(&mut self, path: &[u8], kind: ConflictKind) -> Result<()> {
+    pub(super) fn report(&mut self, path: &[u8], kind: ConflictKind) -> Result<()> {
         let policy = self.policy;
         self.at(path).map(|outcome| outcome.report(kind, policy))
     }
 
     /// Leaves a path as it is, as a conflict that the other side cannot win.
-    pub fn refuse(&mut self, path: &[u8], kind: ConflictKind) -> Result<()> {
+    pub(super) fn refuse(&mut self, path: &[u8], kind: ConflictKind) -> Result<()> {
         self.hold(path);
         self.report(path, kind)?;
         self.at(path)?.is_resolved &= !self.policy.takes_theirs();
@@ -92,13 +92,13 @@ impl<'a> Plan<'a> {
     }
 
     /// The paths of a unit that have an outcome.
-    pub fn paths_of(&self, unit: &Unit) -> Vec<Vec<u8>> {
+    pub(super) fn paths_of(&self, unit: &Unit) -> Vec<Vec<u8>> {
         unit.tops().iter().flat_map(|top| entries_within(&self.outcomes, top)).map(|(path, _)| path.clone()).collect()
     }
 
     /// Plans a regular file with the owner and the access of its directory, unless it replaces one. Returns `false` if
     /// something is in the way.
-    pub fn put(&mut self, path: &[u8], make: impl FnOnce(&Version) -> File) -> Result<bool> {
+    pub(super) fn put(&mut self, path: &[u8], make: impl FnOnce(&Version) -> File) -> Result<bool> {
         if is_dir(&self.at(path)?.result) || !self.add_directories(path)? {
             return Ok(false);
         }
@@ -111,7 +111,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Plans the removal of all that the tree has below a directory.
-    pub fn remove_below(&mut self, dir: &[u8]) -> Result<()> {
+    pub(super) fn remove_below(&mut self, dir: &[u8]) -> Result<()> {
         for rest in self.tree.descendants(dir)? {
             self.at(&join(dir, &rest))?.set(None);
         }
@@ -119,7 +119,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Plans the missing directories above a path. Returns `false` if a file is in the way.
-    pub fn add_directories(&mut self, path: &[u8]) -> Result<bool> {
+    fn add_directories(&mut self, path: &[u8]) -> Result<bool> {
         let mut above = None;
         for dir in lineage(split(path).0) {
             let outcome = self.at(dir)?;
@@ -135,14 +135,14 @@ impl<'a> Plan<'a> {
     }
 
     /// The directories that the plan removes or replaces, innermost first.
-    pub fn removed_directories(&self) -> Vec<Vec<u8>> {
+    pub(super) fn removed_directories(&self) -> Vec<Vec<u8>> {
         let removed =
             self.outcomes.iter().rev().filter(|(_, outcome)| is_dir(&outcome.now) && !is_dir(&outcome.result));
         removed.map(|(dir, _)| dir.clone()).collect()
     }
 
     /// Makes sure that each file of the result has its directory.
-    pub fn keep_tree_whole(&mut self) -> Result<()> {
+    pub(super) fn keep_tree_whole(&mut self) -> Result<()> {
         // Each refusal can cause others, and none is taken back.
         while self.keep_orphans()? | self.keep_directories()? {}
         Ok(())
@@ -208,7 +208,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns the units that the plan would damage. Files may come from the targets of the steps, or from `states`.
-    pub fn verify(&self, states: &[State]) -> Result<Vec<Violation>> {
+    pub(super) fn verify(&self, states: &[State]) -> Result<Vec<Violation>> {
         let changed: Vec<_> = self.changed().map(|(path, _)| path.clone()).collect();
         // A journal without steps is the tree's own, and was never beside the targets.
         let journals = changed.iter().flat_map(|path| units::database_files(path).skip(1));
@@ -223,7 +223,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns a database that the plan would change under a program.
-    pub fn open_database(&self, is_open: &IsOpen<'_>) -> Result<Option<Vec<u8>>> {
+    pub(super) fn open_database(&self, is_open: &IsOpen<'_>) -> Result<Option<Vec<u8>>> {
         let existing = self.changed().filter(|(path, outcome)| outcome.now.is_some() || units::is_journal(path));
         for main in existing.map(|(path, _)| units::stem(path)).cold_collect::<BTreeSet<_>>() {
             if let Some(now) = self.tree.status(main)?.filter(|now| now.is_regular())

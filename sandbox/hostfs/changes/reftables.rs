@@ -10,7 +10,12 @@ use crate::record::{Interval, Record, Span, Version};
 use crate::recorder::Recorder;
 
 /// Returns the refs at both ends of an interval of a reftable's list, if they can be read.
-pub fn change_in(versions: &RunVersions<'_>, record: &Record, git_dir: &[u8], one: &Interval) -> Option<StackChange> {
+pub(super) fn change_in(
+    versions: &RunVersions<'_>,
+    record: &Record,
+    git_dir: &[u8],
+    one: &Interval,
+) -> Option<StackChange> {
     let read = |path: &[u8], version: &Version| versions.file(path, version).ok()?.bytes(reftable::MAX_STACK_BYTES);
     let stack = |list: &Option<Version>| match list {
         Some(list) => record.reftable(git_dir, Some(list), &read),

@@ -14,7 +14,7 @@ use crate::record::Renamed;
 
 /// A file that may be one end of a rename.
 #[derive(Clone, Copy)]
-pub struct Candidate<'a> {
+pub(crate) struct Candidate<'a> {
     pub path: &'a [u8],
     pub file: &'a File,
     /// A merely similar file may be its other end.
@@ -44,7 +44,7 @@ impl Unpaired for Candidate<'_> {
 }
 
 /// Pairs deleted files with added ones by their content.
-pub fn by_content<'a>(mut deleted: Vec<Candidate<'a>>, mut added: Vec<Candidate<'a>>) -> Result<Vec<Renamed>> {
+pub(super) fn by_content<'a>(mut deleted: Vec<Candidate<'a>>, mut added: Vec<Candidate<'a>>) -> Result<Vec<Renamed>> {
     deleted.retain(|one| one.size_bytes() > 0);
     added.retain(|one| one.size_bytes() > 0);
     Ok(renames::find(deleted, added)?.iter().map(|found| Renamed::new(found.old.path, found.new.path)).collect())
@@ -52,7 +52,7 @@ pub fn by_content<'a>(mut deleted: Vec<Candidate<'a>>, mut added: Vec<Candidate<
 
 impl Changes {
     /// Keeps the renames whose old path ends up without a file, and whose new one gets one of that kind.
-    pub fn check_renames(&mut self) {
+    pub(super) fn check_renames(&mut self) {
         let mut sources = HashSet::new();
         let mut destinations = HashSet::new();
         for renamed in std::mem::take(&mut self.renames) {
@@ -71,7 +71,7 @@ impl Changes {
 
     /// Keeps the renames to paths that were free, and adds those that only the content shows, as after git or an editor has
     /// written a file anew.
-    pub fn find_renames(&mut self) -> Result<()> {
+    pub(super) fn find_renames(&mut self) -> Result<()> {
         let steps = &self.steps;
         self.renames.retain(|renamed| steps.get(&renamed.to).is_some_and(|steps| base_of(steps).is_none()));
         self.check_renames();
@@ -92,7 +92,7 @@ impl Changes {
 
     /// Takes each added file for the first deleted one with its content, even if there are several. That is good enough
     /// for a diff, and not for a merge.
-    pub fn guess_renames(&mut self) {
+    pub(super) fn guess_renames(&mut self) {
         let content = |file: &File| file.size().filter(|size| *size > 0).zip(file.compute_digest());
         let mut deleted = HashMap::<_, Vec<_>>::new();
         for (path, steps) in self.steps.iter().rev().filter(|(_, steps)| target_of(steps).is_none()) {
@@ -109,14 +109,14 @@ impl Changes {
     }
 
     /// Makes the steps at and below one path those of another, after any that this has.
-    pub fn relocate_steps(&mut self, paths: &Renamed) {
+    pub(super) fn relocate_steps(&mut self, paths: &Renamed) {
         for (path, steps) in paths.take_from(&mut self.steps) {
             self.steps.entry(path).or_default().extend(steps);
         }
     }
 
     /// Lets the renames name the paths to which their steps have been relocated.
-    pub fn relocate_renames(&mut self, new_path: impl Fn(&[u8]) -> Option<Vec<u8>>) {
+    pub(super) fn relocate_renames(&mut self, new_path: impl Fn(&[u8]) -> Option<Vec<u8>>) {
         for path in self.renames.iter_mut().flat_map(|renamed| [&mut renamed.from, &mut renamed.to]) {
             if let Some(new) = new_path(path)
                 && !self.steps.contains_key(path)
@@ -129,7 +129,7 @@ impl Changes {
 
 impl Plan<'_> {
     /// Plans the two paths of each rename together. Returns the renames whose file stays because its new path is taken.
-    pub fn follow_renames(&mut self) -> Result<Vec<Renamed>> {
+    pub(super) fn follow_renames(&mut self) -> Result<Vec<Renamed>> {
         let mut blocked = Vec::new();
         for renamed in &self.changes.renames {
             let Renamed { from, to } = renamed;

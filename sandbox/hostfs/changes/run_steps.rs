@@ -23,7 +23,7 @@ use crate::tree::Tree;
 
 /// What becomes of a directory that the run has moved as a whole.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum MoveBack {
+pub(crate) enum MoveBack {
     /// It stays where it is.
     No,
     /// It has not happened yet.
@@ -37,7 +37,7 @@ pub enum MoveBack {
 }
 
 /// The versions of a run.
-pub struct RunVersions<'a> {
+pub(crate) struct RunVersions<'a> {
     tree: &'a Tree,
     store: &'a Store,
     record: &'a Record,
@@ -58,7 +58,7 @@ struct Holder<'a> {
 }
 
 impl<'a> RunVersions<'a> {
-    pub fn new(tree: &'a Tree, store: &'a Store, record: &'a Record) -> RunVersions<'a> {
+    pub(super) fn new(tree: &'a Tree, store: &'a Store, record: &'a Record) -> RunVersions<'a> {
         let origins = &record.index().found_at;
         RunVersions { tree, store, record, reverts: &[], origins, filter: None, holders: OnceCell::new() }
     }
@@ -80,7 +80,7 @@ impl<'a> RunVersions<'a> {
     }
 
     /// Returns the steps that take back a part of the run. `move_back` is also asked about the moves after it.
-    pub fn reverting(&self, span: Span, move_back: &dyn Fn(&Move) -> MoveBack) -> Result<Changes> {
+    pub(super) fn reverting(&self, span: Span, move_back: &dyn Fn(&Move) -> MoveBack) -> Result<Changes> {
         let mut changes = Changes::of_record(self.record);
         // A revert may be later than the span.
         let searched = if self.reverts.is_empty() { span } else { Span::since(span.since) };
@@ -185,7 +185,7 @@ impl<'a> RunVersions<'a> {
     }
 
     /// Finds the content of a version that the run has found or left at a path.
-    pub fn file(&self, path: &[u8], version: &Version) -> Result<File> {
+    pub(super) fn file(&self, path: &[u8], version: &Version) -> Result<File> {
         let recorded = File::recorded(self.store, self.record, version);
         if !matches!(recorded.source, Source::None) {
             return Ok(recorded);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use nexus_history::rules::Files;
 use nexus_history::rules::path::lineage;
-pub use nexus_history::rules::undo::{Doubt, base_of, target_of};
+pub(crate) use nexus_history::rules::undo::{Doubt, base_of, target_of};
 use nexus_history::rules::units::{self, Unit, UnitKind};
 use nexus_kernel::{Result, Timestamp};
 
@@ -15,13 +15,13 @@ use crate::branch::Branch;
 use crate::disk::{DirectoryId, split};
 use crate::record::{Record, Renamed};
 
-pub type Step = nexus_history::rules::undo::Step<File>;
+pub(crate) type Step = nexus_history::rules::undo::Step<File>;
 
 /// The steps of each path, in the order in which they are taken.
-pub type Steps = BTreeMap<Vec<u8>, Vec<Step>>;
+pub(crate) type Steps = BTreeMap<Vec<u8>, Vec<Step>>;
 
 #[derive(Default)]
-pub struct Changes {
+pub(crate) struct Changes {
     pub steps: Steps,
     /// The files that the steps of one path remove and those of another add.
     pub renames: Vec<Renamed>,
@@ -36,12 +36,12 @@ pub struct Changes {
 }
 
 impl Changes {
-    pub fn of_record(record: &Record) -> Changes {
+    pub(super) fn of_record(record: &Record) -> Changes {
         Changes { started: record.started, directories: record.directories.clone(), ..Changes::default() }
     }
 
     /// Returns a step for each path that a branch has recorded: from its last merge, or `again` from the start.
-    pub fn of_branch(branch: &Branch, record: &Record, again: bool) -> Result<Changes> {
+    pub(super) fn of_branch(branch: &Branch, record: &Record, again: bool) -> Result<Changes> {
         let mut changes = Changes::of_record(record);
         for (path, bases) in &record.paths {
             let Some(interval) = (if again { bases.first() } else { bases.last() }) else { continue };
@@ -76,22 +76,22 @@ impl Changes {
         Ok(changes)
     }
 
-    pub fn of(&self, path: &[u8]) -> &[Step] {
+    pub(super) fn of(&self, path: &[u8]) -> &[Step] {
         self.steps.get(path).map_or(&[], Vec::as_slice)
     }
 
     /// The state that the steps start from. `lower` has the other paths.
-    pub fn bases<'a>(&'a self, lower: &'a dyn Files) -> Overlay<'a, Vec<Step>> {
+    pub(super) fn bases<'a>(&'a self, lower: &'a dyn Files) -> Overlay<'a, Vec<Step>> {
         Overlay { paths: &self.steps, file: |steps| base_of(steps), lower: Some(lower) }
     }
 
     /// The state that the steps lead to. `lower` has the other paths.
-    pub fn targets<'a>(&'a self, lower: &'a dyn Files) -> Overlay<'a, Vec<Step>> {
+    pub(super) fn targets<'a>(&'a self, lower: &'a dyn Files) -> Overlay<'a, Vec<Step>> {
         Overlay { paths: &self.steps, file: |steps| target_of(steps), lower: Some(lower) }
     }
 
     /// Returns the outermost units that have steps. Any file with a journal counts as a database here.
-    pub fn units(&self, now: &dyn Files) -> Result<Units> {
+    pub(super) fn units(&self, now: &dyn Files) -> Result<Units> {
         let sides: [&dyn Files; 3] = [now, &self.bases(now), &self.targets(now)];
         let mut found = Units::default();
         let mut plain_dirs = std::collections::HashSet::new();
@@ -124,7 +124,7 @@ impl Changes {
 
 /// Units by their paths.
 #[derive(Default)]
-pub struct Units(pub BTreeMap<Vec<u8>, Unit>);
+pub(crate) struct Units(pub BTreeMap<Vec<u8>, Unit>);
 
 impl Units {
     fn add(&mut self, kind: UnitKind, path: &[u8]) {
@@ -132,7 +132,7 @@ impl Units {
     }
 
     /// Returns the unit that a path belongs to.
-    pub fn of(&self, path: &[u8]) -> Option<&Unit> {
+    pub(super) fn of(&self, path: &[u8]) -> Option<&Unit> {
         let is_database = |unit: &&Unit| unit.kind == UnitKind::Database;
         let repository = lineage(path).into_iter().find_map(|dir| self.0.get(dir).filter(|unit| !is_database(unit)));
         repository.or_else(|| self.0.get(units::stem(path)).filter(is_database))

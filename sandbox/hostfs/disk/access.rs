@@ -44,7 +44,7 @@ pub(super) struct Widened {
 
 impl Widened {
     /// Gives the owner the permissions `needed`, if they lack any and [`OwnerAccess`] is active.
-    pub fn to(file: &OwnedFd, needed: u32) -> Option<Widened> {
+    pub(super) fn to(file: &OwnedFd, needed: u32) -> Option<Widened> {
         if !OwnerAccess::is_active() {
             return None;
         }

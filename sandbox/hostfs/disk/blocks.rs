@@ -18,9 +18,9 @@ pub struct Digest(u128);
 
 impl Digest {
     /// Files with more data get none.
-    pub const MAX_BYTES: u64 = 4 << 30;
+    pub(crate) const MAX_BYTES: u64 = 4 << 30;
 
-    pub fn of_file(file: &File) -> Result<Digest> {
+    pub(crate) fn of_file(file: &File) -> Result<Digest> {
         let mut hasher = Xxh3Default::new();
         let mut blocks = Blocks::of(file)?;
         while let Some(offset) = blocks.advance()? {
@@ -30,7 +30,7 @@ impl Digest {
         Ok(Digest(hasher.digest128()))
     }
 
-    pub fn of_bytes(bytes: &[u8]) -> Digest {
+    pub(crate) fn of_bytes(bytes: &[u8]) -> Digest {
         let mut hasher = Xxh3Default::new();
         for (number, block) in bytes.chunks(BLOCK_BYTES as usize).enumerate().filter(|(_, block)| !is_zeros(block)) {
             hasher.update(&(number as u64 * BLOCK_BYTES).to_le_bytes());
@@ -40,7 +40,7 @@ impl Digest {
     }
 }
 
-pub fn has_same_bytes(one: &File, other: &File) -> Result<bool> {
+pub(crate) fn has_same_bytes(one: &File, other: &File) -> Result<bool> {
     let mut one = Blocks::of(one)?;
     let mut other = Blocks::of(other)?;
     loop {
@@ -53,7 +53,7 @@ pub fn has_same_bytes(one: &File, other: &File) -> Result<bool> {
 }
 
 /// Returns `len` bytes of a file, or fewer at its end.
-pub fn read_range(file: &File, offset: u64, len: u64) -> Result<Vec<u8>> {
+pub(crate) fn read_range(file: &File, offset: u64, len: u64) -> Result<Vec<u8>> {
     let mut bytes = vec![0; len.min(Status::of(file)?.inode.size.saturating_sub(offset)) as usize];
     file.read_exact_at(&mut bytes, offset).or_error()?;
     Ok(bytes)

@@ -20,7 +20,7 @@ pub struct Xattr {
 }
 
 /// Makes the content of `to` that of `from`. They share their blocks if the file system can do that.
-pub fn copy_content(mut from: &File, mut to: &File) -> Result<()> {
+pub(crate) fn copy_content(mut from: &File, mut to: &File) -> Result<()> {
     // After a truncation to zero, even of an empty file, ext4 writes the file out when it is closed.
     if Status::of(to)?.inode.size > 0 {
         to.set_len(0).or_error()?;
@@ -45,7 +45,7 @@ pub fn copy_content(mut from: &File, mut to: &File) -> Result<()> {
 }
 
 /// Creates a copy of a file of any kind, with all its attributes. That of a directory is empty.
-pub fn copy_entry(from: &Location<'_>, status: &Status, to: &Location<'_>) -> Result<()> {
+pub(crate) fn copy_entry(from: &Location<'_>, status: &Status, to: &Location<'_>) -> Result<()> {
     let inode = &status.inode;
     match inode.kind {
         FileKind::Regular => {
@@ -68,7 +68,7 @@ pub fn copy_entry(from: &Location<'_>, status: &Status, to: &Location<'_>) -> Re
     set_times(to, Some(inode.atime), inode.mtime)
 }
 
-pub fn set_times(file: &Location<'_>, atime: Option<Timestamp>, mtime: Timestamp) -> Result<()> {
+pub(crate) fn set_times(file: &Location<'_>, atime: Option<Timestamp>, mtime: Timestamp) -> Result<()> {
     let time = |time: Timestamp| Timespec { tv_sec: time.sec, tv_nsec: time.nsec.into() };
     let last_access = atime.map_or(Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT }, time);
     let times = Timestamps { last_access, last_modification: time(mtime) };
@@ -76,7 +76,7 @@ pub fn set_times(file: &Location<'_>, atime: Option<Timestamp>, mtime: Timestamp
 }
 
 /// Returns the extended attributes that can be read, by name. Security labels are the machine's, and are left out.
-pub fn read_xattrs(file: &Location<'_>) -> Vec<Xattr> {
+pub(crate) fn read_xattrs(file: &Location<'_>) -> Vec<Xattr> {
     let path = file.as_path();
     let mut names = vec![0; rustix::fs::llistxattr_query(&path).unwrap_or(0)];
     if names.is_empty() || rustix::fs::llistxattr(&path, &mut names).is_err() {
@@ -95,7 +95,7 @@ pub fn read_xattrs(file: &Location<'_>) -> Vec<Xattr> {
 }
 
 /// Makes a file's extended attributes exactly these, as far as its file system has any.
-pub fn write_xattrs(file: &Location<'_>, wanted: &[Xattr]) -> Result<()> {
+pub(crate) fn write_xattrs(file: &Location<'_>, wanted: &[Xattr]) -> Result<()> {
     let present = read_xattrs(file);
     // Every file on NFS 4 has an ACL, which can be replaced but not removed.
     let is_removable = |old: &&Xattr| !old.name.starts_with(b"system.nfs4_");

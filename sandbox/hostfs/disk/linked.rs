@@ -13,9 +13,9 @@ use nexus_history::rules::path::{below, is_within, join, reported};
 /// Where a tracked directory has the git directory that its `.git` file leads to. Records have this path.
 pub const LINKED_GIT_DIR: &[u8] = b".nexus-repository/.git";
 /// The directory above it. The host does not have it, so it takes the attributes of the git directory.
-pub const HOLDER: &[u8] = b".nexus-repository";
+pub(super) const HOLDER: &[u8] = b".nexus-repository";
 
-pub struct Linked {
+pub(crate) struct Linked {
     pub dir: Arc<OwnedFd>,
     /// Its canonical path on the host.
     pub path: PathBuf,
@@ -24,19 +24,19 @@ pub struct Linked {
 }
 
 impl Linked {
-    pub fn new(dir: Arc<OwnedFd>, path: &Path, tracked: &Path) -> Linked {
+    pub(super) fn new(dir: Arc<OwnedFd>, path: &Path, tracked: &Path) -> Linked {
         let second_path = tracked.strip_prefix(path).ok().map(|rest| join(LINKED_GIT_DIR, rest.as_os_str().as_bytes()));
         Linked { dir, path: path.to_owned(), second_path }
     }
 
     /// Whether a path is at or below a *placeholder*: a directory that looks empty, so that no file has two paths.
-    pub fn is_in_placeholder(&self, path: &[u8]) -> bool {
+    pub(super) fn is_in_placeholder(&self, path: &[u8]) -> bool {
         is_within(path, HOLDER) && !is_within(path, LINKED_GIT_DIR)
             || self.second_path.as_ref().is_some_and(|second| is_within(path, second))
     }
 
     /// Whether a path can be neither removed nor renamed.
-    pub fn is_fixed(&self, path: &[u8]) -> bool {
+    pub(super) fn is_fixed(&self, path: &[u8]) -> bool {
         is_within(self.second_path.as_deref().unwrap_or(LINKED_GIT_DIR), path)
     }
 }

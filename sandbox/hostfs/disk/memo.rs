@@ -50,23 +50,23 @@ struct Entry<T> {
 }
 
 /// Decides, while it lives, whether this thread remembers.
-pub struct Memo {
+pub(crate) struct Memo {
     was_active: bool,
     _of_thread: PhantomData<*const ()>,
 }
 
 impl Memo {
-    pub fn begin() -> Memo {
+    pub(crate) fn begin() -> Memo {
         Memo::set(true)
     }
 
     /// For code that looks twice in order to notice the host's changes.
-    pub fn suspend() -> Memo {
+    pub(crate) fn suspend() -> Memo {
         Memo::set(false)
     }
 
     /// Has this thread examine each path again, because it is about to record what it finds.
-    pub fn forget_statuses() {
+    pub(crate) fn forget_statuses() {
         STATE.with_borrow_mut(|state| state.statuses.clear());
     }
 
@@ -91,10 +91,10 @@ impl Drop for Memo {
 }
 
 /// A change in progress.
-pub struct Changing(PhantomData<*const ()>);
+pub(crate) struct Changing(PhantomData<*const ()>);
 
 impl Changing {
-    pub fn begin() -> Changing {
+    pub(crate) fn begin() -> Changing {
         STATE.with_borrow_mut(|state| state.changing += 1);
         Changing(PhantomData)
     }
@@ -108,7 +108,7 @@ impl Drop for Changing {
 }
 
 /// Must follow the rename or removal of what may be a directory.
-pub fn note_move() {
+pub(crate) fn note_move() {
     MOVES.fetch_add(1, Ordering::SeqCst);
 }
 

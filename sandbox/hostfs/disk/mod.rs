@@ -12,14 +12,16 @@ mod syncer;
 mod traits;
 
 pub use access::OwnerAccess;
-pub use blocks::{Digest, has_same_bytes, read_range};
+pub(crate) use blocks::{Digest, has_same_bytes, read_range};
 pub use clock::ChangeClock;
-pub use copy::{Xattr, copy_content, copy_entry, read_xattrs, set_times, write_xattrs};
+pub(crate) use copy::{Xattr, copy_content, copy_entry, read_xattrs, set_times, write_xattrs};
 pub use linked::{LINKED_GIT_DIR, shown_path};
-pub use memo::{Changing, Memo, note_move};
-pub use root::{Listed, Location, Root, split};
-pub use status::{DirectoryId, FileNumber, Identity, Status};
-pub use syncer::{SYNC_BATCH_FILES, Syncer, start_writeback, with_directories};
+pub(crate) use memo::{Changing, Memo, note_move};
+pub(crate) use root::{Listed, Location};
+pub use root::{Root, split};
+pub use status::FileNumber;
+pub(crate) use status::{DirectoryId, Identity, Status};
+pub(crate) use syncer::{SYNC_BATCH_FILES, Syncer, start_writeback, with_directories};
 pub use traits::HostTraits;
 
 use nexus_kernel::{Error, Result};

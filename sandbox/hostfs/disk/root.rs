@@ -87,7 +87,7 @@ impl Root {
     }
 
     /// Opens a directory, and a git directory outside it, by their canonical paths.
-    pub fn open_linked(path: &Path, repository: &Path) -> Result<Root> {
+    pub(crate) fn open_linked(path: &Path, repository: &Path) -> Result<Root> {
         if repository.starts_with(path) {
             return Err(Error::Invalid);
         }
@@ -95,17 +95,17 @@ impl Root {
     }
 
     /// The host's path of what it has at [`LINKED_GIT_DIR`].
-    pub fn repository(&self) -> Option<&Path> {
+    pub(crate) fn repository(&self) -> Option<&Path> {
         self.linked.as_ref().map(|linked| &*linked.path)
     }
 
     /// The path of the open directory that has a path. Each may be on a file system of its own.
-    pub fn top_of(&self, path: &[u8]) -> &'static [u8] {
+    pub(crate) fn top_of(&self, path: &[u8]) -> &'static [u8] {
         if self.linked.is_some() && is_within(path, HOLDER) { LINKED_GIT_DIR } else { b"" }
     }
 
     /// The paths of all open directories.
-    pub fn tops(&self) -> &'static [&'static [u8]] {
+    pub(crate) fn tops(&self) -> &'static [&'static [u8]] {
         if self.linked.is_some() { &[b"", LINKED_GIT_DIR] } else { &[b""] }
     }
 
@@ -119,12 +119,12 @@ impl Root {
     }
 
     /// See [`Linked::is_in_placeholder`].
-    pub fn is_in_placeholder(&self, path: &[u8]) -> bool {
+    pub(crate) fn is_in_placeholder(&self, path: &[u8]) -> bool {
         self.linked.as_ref().is_some_and(|linked| linked.is_in_placeholder(path))
     }
 
     /// Fails for a directory that has to stay at its path, like a mount point.
-    pub fn check_movable(&self, path: &[u8]) -> Result<()> {
+    pub(crate) fn check_movable(&self, path: &[u8]) -> Result<()> {
         if self.linked.as_ref().is_some_and(|linked| linked.is_fixed(path)) { Err(Error::Busy) } else { Ok(()) }
     }
 
@@ -135,7 +135,7 @@ impl Root {
     }
 
     /// Opens a directory below this one. With [`OFlags::PATH`] that needs no right to read it.
-    pub fn directory(&self, path: &[u8], flags: OFlags) -> Result<OwnedFd> {
+    pub(crate) fn directory(&self, path: &[u8], flags: OFlags) -> Result<OwnedFd> {
         if self.is_in_placeholder(path) {
             return Err(Error::CrossZone);
         }
@@ -152,7 +152,7 @@ impl Root {
     }
 
     /// Like [`Root::locate`], for a caller that changes nothing there.
-    pub fn inspect<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
+    pub(crate) fn inspect<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
         let (top, rest) = self.start(path);
         let (above, name) = split(rest);
         if name == b".." {
@@ -178,7 +178,7 @@ impl Root {
     }
 
     /// Opens a file with one system call. It fails for a very long path, and gets no help from [`OwnerAccess`].
-    pub fn open_directly(&self, path: &[u8], flags: OFlags) -> Result<File> {
+    pub(crate) fn open_directly(&self, path: &[u8], flags: OFlags) -> Result<File> {
         if self.is_in_placeholder(path) {
             return Err(Error::Invalid);
         }
@@ -192,7 +192,7 @@ impl Root {
     }
 
     /// Like [`Root::status`], for a call that needs nothing else. An absent path then costs one system call.
-    pub fn probe(&self, path: &[u8]) -> Result<Option<Status>> {
+    pub(crate) fn probe(&self, path: &[u8]) -> Result<Option<Status>> {
         match self.open_directly(path, OFlags::PATH) {
             Ok(file) => Status::of(file).map(Some),
             Err(Error::NotFound) => Ok(None),
@@ -207,7 +207,7 @@ impl Root {
 
     /// Returns up to `limit` entries whose type is wanted, and spares the examination of the others. A file system may
     /// report any type as unknown.
-    pub fn list_some(
+    pub(crate) fn list_some(
         &self,
         path: &[u8],
         mut is_wanted: impl FnMut(&[u8], FileType) -> bool,
@@ -241,12 +241,12 @@ impl Root {
     }
 
     /// The space that its file system has left for the user.
-    pub fn free_bytes(&self) -> u64 {
+    pub(crate) fn free_bytes(&self) -> u64 {
         rustix::fs::fstatvfs(&self.dir).map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
     /// Whether it is on the same file system as a path of `other`.
-    pub fn is_on_device_of(&self, other: &Root, path: &[u8]) -> bool {
+    pub(crate) fn is_on_device_of(&self, other: &Root, path: &[u8]) -> bool {
         let device = |dir: &OwnedFd| Status::of(dir).map(|status| status.number.device);
         device(&self.dir) == device(other.start(path).0)
     }
@@ -263,7 +263,7 @@ impl Root {
 
 impl Location<'_> {
     /// Allows changes through it.
-    pub fn for_change(self) -> Self {
+    pub(crate) fn for_change(self) -> Self {
         Location { _changing: Some(Changing::begin()), ..self }
     }
 
@@ -272,7 +272,7 @@ impl Location<'_> {
     }
 
     /// Opens a file. A named pipe that has taken its place does not block the call.
-    pub fn open(&self, flags: OFlags, mode: u32) -> Result<File> {
+    pub(crate) fn open(&self, flags: OFlags, mode: u32) -> Result<File> {
         let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
         let open = || rustix::fs::openat2(&self.dir, self.name, flags, Mode::from_raw_mode(mode), CONFINED).or_error();
         match open() {
@@ -300,7 +300,7 @@ impl Location<'_> {
     }
 
     /// A path for the calls that take no descriptor. They must not follow its last name.
-    pub fn as_path(&self) -> PathBuf {
+    pub(crate) fn as_path(&self) -> PathBuf {
         Path::new(&format!("/proc/self/fd/{}", self.dir.as_raw_fd())).join(OsStr::from_bytes(self.name))
     }
 
@@ -318,13 +318,13 @@ impl Location<'_> {
     }
 
     /// Sets as much of the ownership as this user may. Only root can give a file away, but a member can set its group.
-    pub fn restore_owner(&self, uid: u32, gid: u32) {
+    pub(crate) fn restore_owner(&self, uid: u32, gid: u32) {
         if self.set_owner(Some(uid), Some(gid)).is_err() {
             let _ = self.set_owner(None, Some(gid));
         }
     }
 
-    pub fn set_owner(&self, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
+    pub(crate) fn set_owner(&self, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
         let uid = uid.map(rustix::fs::Uid::from_raw_unchecked);
         let gid = gid.map(rustix::fs::Gid::from_raw_unchecked);
         rustix::fs::chownat(&self.dir, self.name, uid, gid, AtFlags::SYMLINK_NOFOLLOW).or_error()
@@ -340,7 +340,7 @@ impl Location<'_> {
     }
 
     /// Gives the file another name.
-    pub fn link_to(&self, new: &Location<'_>) -> Result<()> {
+    pub(crate) fn link_to(&self, new: &Location<'_>) -> Result<()> {
         rustix::fs::linkat(&self.dir, self.name, &new.dir, new.name, AtFlags::empty()).or_error()?;
         // Linux caches the attributes in the reply to a link, in which gocryptfs 2.3 has the size of the ciphertext.
         let _ = new.current_size();
@@ -348,18 +348,18 @@ impl Location<'_> {
     }
 
     /// Asks the file system for the size, even if Linux has cached one.
-    pub fn current_size(&self) -> Result<u64> {
+    pub(crate) fn current_size(&self) -> Result<u64> {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_FORCE_SYNC;
         Ok(rustix::fs::statx(&self.dir, self.name, flags, rustix::fs::StatxFlags::SIZE).or_error()?.stx_size)
     }
 
     /// Moves the file, in place of any other.
-    pub fn move_to(&self, new: &Location<'_>) -> Result<()> {
+    pub(crate) fn move_to(&self, new: &Location<'_>) -> Result<()> {
         rustix::fs::renameat(&self.dir, self.name, &new.dir, new.name).or_error().map(|()| memo::note_move())
     }
 
     /// Another name in the same directory.
-    pub fn sibling<'a>(&self, name: &'a [u8]) -> Result<Location<'a>> {
+    pub(crate) fn sibling<'a>(&self, name: &'a [u8]) -> Result<Location<'a>> {
         Ok(Location { dir: self.dir.clone(), name, _searchable: None, _changing: Some(Changing::begin()) })
     }
 }

@@ -41,7 +41,7 @@ impl Identity {
 
 /// Recognises a directory after a rename, and after a restart, which may change the numbers of devices.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct DirectoryId {
+pub(crate) struct DirectoryId {
     inode: u64,
     birth: Timestamp,
 }
@@ -60,7 +60,7 @@ pub struct Status {
 
 impl Status {
     /// Examines a name in a directory, or with an empty name, the descriptor's own file.
-    pub fn at(dir: impl AsFd, name: &[u8]) -> Result<Status> {
+    pub(super) fn at(dir: impl AsFd, name: &[u8]) -> Result<Status> {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::EMPTY_PATH;
         let stat =
             rustix::fs::statx(dir, name, flags, StatxFlags::BASIC_STATS | StatxFlags::BTIME | StatxFlags::MNT_ID)
@@ -107,16 +107,16 @@ impl Status {
         self.inode.is_dir()
     }
 
-    pub fn directory_id(&self) -> Option<DirectoryId> {
+    pub(crate) fn directory_id(&self) -> Option<DirectoryId> {
         self.is_dir().then_some(DirectoryId { inode: self.number.inode, birth: self.identity.birth })
     }
 
-    pub fn is_regular(&self) -> bool {
+    pub(crate) fn is_regular(&self) -> bool {
         self.inode.kind == FileKind::Regular
     }
 
     /// A number that changes with the file's content or attributes.
-    pub fn stamp(&self) -> u64 {
+    pub(crate) fn stamp(&self) -> u64 {
         let Inode { size, mtime, ctime, mode, nlink, .. } = self.inode;
         let times =
             [mtime, ctime].map(|time| (time.sec as u64).wrapping_mul(1_000_000_000).wrapping_add(time.nsec.into()));

@@ -16,13 +16,13 @@ use rustix::fs::OFlags;
 use super::{ChangeClock, FileNumber, OrError, Root, Status, unless_absent};
 
 /// The most files that are open at a time.
-pub const SYNC_BATCH_FILES: usize = 256;
+pub(crate) const SYNC_BATCH_FILES: usize = 256;
 const FILES_PER_THREAD: usize = 16;
 /// Further files are not remembered, and so may be synced twice.
 const MAX_STAMPS: usize = 400_000;
 
 #[derive(Default)]
-pub struct Syncer(Mutex<State>);
+pub(crate) struct Syncer(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -40,7 +40,7 @@ struct Unsynced {
 }
 
 /// Adds the directories that lead to some paths. They have the names, and stand for links and other files that cannot be opened.
-pub fn with_directories<'a>(paths: impl IntoIterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
+pub(crate) fn with_directories<'a>(paths: impl IntoIterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
     let mut all = BTreeSet::new();
     for path in paths {
         all.extend(lineage(path));
@@ -49,7 +49,7 @@ pub fn with_directories<'a>(paths: impl IntoIterator<Item = &'a Vec<u8>>) -> Vec
 }
 
 /// Starts writing a file's data from an offset on. The next fsync(2) reports a failure.
-pub fn start_writeback(file: &File, offset: u64) {
+pub(crate) fn start_writeback(file: &File, offset: u64) {
     #[expect(unsafe_code, reason = "rustix does not have sync_file_range(2)")]
     // SAFETY: the descriptor is open for as long as `file` lives, and the call takes no pointers.
     let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), offset as i64, 0, libc::SYNC_FILE_RANGE_WRITE) };
@@ -57,7 +57,7 @@ pub fn start_writeback(file: &File, offset: u64) {
 
 impl Syncer {
     /// Makes files and directories durable, as far as they still exist. The caller must not be changing them.
-    pub fn sync(&self, root: &Root, paths: &[Vec<u8>]) -> Result<()> {
+    pub(crate) fn sync(&self, root: &Root, paths: &[Vec<u8>]) -> Result<()> {
         let mut state = self.0.lock();
         let clock = ChangeClock::now();
         let mut has_unreadable = false;
@@ -80,7 +80,7 @@ impl Syncer {
 
     /// Spares a later [`Syncer::sync`] those files of a batch that were last changed before `clock`. The writes that were in progress
     /// then must have ended, since a write sets the ctime at its start.
-    pub fn sync_ahead(&self, root: &Root, paths: &[Vec<u8>], clock: ChangeClock) {
+    pub(crate) fn sync_ahead(&self, root: &Root, paths: &[Vec<u8>], clock: ChangeClock) {
         let mut state = self.0.lock();
         let mut batch = Vec::new();
         for path in paths {
@@ -95,7 +95,7 @@ impl Syncer {
 
     /// Whether a sync would skip a path.
     #[cfg(test)]
-    pub fn is_synced(&self, root: &Root, path: &[u8]) -> bool {
+    pub(crate) fn is_synced(&self, root: &Root, path: &[u8]) -> bool {
         matches!(self.0.lock().open_unless_synced(root, path), Ok(None))
     }
 }

@@ -16,7 +16,7 @@ use super::HostFs;
 use crate::disk::OrError;
 
 /// Each owner of locks on a file has a descriptor of its own, which holds them as open file description locks.
-pub struct HostLocks {
+pub(crate) struct HostLocks {
     pub fs: Weak<HostFs>,
     pub holders: Mutex<HashMap<(FileId, LockOwner), File>>,
 }

@@ -26,18 +26,18 @@ const MAX_ABSENT: usize = 128;
 
 /// A name in a directory.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Link {
+pub(crate) struct Link {
     pub dir: FileId,
     pub name: Bytes,
 }
 
 impl Link {
-    pub fn new(dir: FileId, name: &[u8]) -> Link {
+    pub(super) fn new(dir: FileId, name: &[u8]) -> Link {
         Link { dir, name: Bytes::copy_from_slice(name) }
     }
 }
 
-pub struct Node {
+pub(crate) struct Node {
     /// As it was last seen.
     pub status: Status,
     /// The stamp of the last status that the front end's caches are known to agree with.
@@ -70,7 +70,7 @@ struct KeptPath {
     layout: u64,
 }
 
-pub struct Nodes {
+pub(crate) struct Nodes {
     by_id: IdMap<FileId, Node>,
     by_identity: IdMap<Identity, FileId>,
     /// All ids of each file that has several, one for each of its hard links.
@@ -91,7 +91,7 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    pub fn new(root: Status, separates_links: bool) -> Nodes {
+    pub(super) fn new(root: Status, separates_links: bool) -> Nodes {
         Nodes {
             by_id: IdMap::from_iter([(FileId::ROOT, Node { references: u64::MAX / 2, ..Node::new(root) })]),
             by_identity: IdMap::from_iter([(root.identity, FileId::ROOT)]),
@@ -108,19 +108,19 @@ impl Nodes {
         }
     }
 
-    pub fn get(&self, file: FileId) -> Option<&Node> {
+    pub(super) fn get(&self, file: FileId) -> Option<&Node> {
         self.by_id.get(&file)
     }
 
-    pub fn get_mut(&mut self, file: FileId) -> Option<&mut Node> {
+    pub(super) fn get_mut(&mut self, file: FileId) -> Option<&mut Node> {
         self.by_id.get_mut(&file)
     }
 
-    pub fn at(&self, link: &Link) -> Option<FileId> {
+    pub(super) fn at(&self, link: &Link) -> Option<FileId> {
         self.by_link.get(link).copied()
     }
 
-    pub fn with_identity(&self, status: &Status) -> Option<FileId> {
+    fn with_identity(&self, status: &Status) -> Option<FileId> {
         self.by_identity.get(&status.identity).copied()
     }
 
@@ -128,7 +128,7 @@ impl Nodes {
     ///
     /// The first change of a file with hard links replaces one of its names with a copy, but Linux says only which id is
     /// changed. So each of those names needs an id of its own.
-    pub fn id_at(&self, link: &Link, status: &Status) -> Option<FileId> {
+    pub(super) fn id_at(&self, link: &Link, status: &Status) -> Option<FileId> {
         let named =
             self.at(link).filter(|file| self.get(*file).is_some_and(|node| node.status.identity == status.identity));
         named.or_else(|| {
@@ -140,7 +140,7 @@ impl Nodes {
     }
 
     /// The names that a file has under its other ids. The rules of a view apply to it under each of them.
-    pub fn links_of_siblings(&self, file: FileId) -> impl Iterator<Item = &Link> {
+    pub(super) fn links_of_siblings(&self, file: FileId) -> impl Iterator<Item = &Link> {
         let siblings = self.get(file).and_then(|node| self.siblings.get(&node.status.identity));
         let others = siblings.into_iter().flatten().filter(move |other| **other != file);
         others.filter_map(|other| self.get(*other)).flat_map(|node| &node.links)
@@ -156,7 +156,7 @@ impl Nodes {
     }
 
     /// Records that the run has given a file a further name, which shares its id.
-    pub fn note_linked(&mut self, file: FileId) {
+    pub(super) fn note_linked(&mut self, file: FileId) {
         if let Some(node) = self.by_id.get_mut(&file) {
             node.is_linked_by_run = true;
             self.by_identity.insert(node.status.identity, file);
@@ -164,19 +164,19 @@ impl Nodes {
     }
 
     /// The id of one of the host's directories, also in a branch.
-    pub fn of_host_directory(&self, status: &Status) -> Option<FileId> {
+    pub(super) fn of_host_directory(&self, status: &Status) -> Option<FileId> {
         self.with_identity(status).or_else(|| self.originals.get(&status.identity).copied())
     }
 
-    pub fn all_files(&self) -> Vec<FileId> {
+    pub(super) fn all_files(&self) -> Vec<FileId> {
         self.by_id.keys().copied().collect()
     }
 
-    pub fn all_links(&self) -> Vec<Link> {
+    pub(super) fn all_links(&self) -> Vec<Link> {
         self.by_link.keys().cloned().collect()
     }
 
-    pub fn absent_links(&self) -> Vec<Link> {
+    pub(super) fn absent_links(&self) -> Vec<Link> {
         self.by_id
             .iter()
             .flat_map(|(dir, node)| node.absent.iter().map(|name| Link { dir: *dir, name: name.clone() }))
@@ -184,29 +184,29 @@ impl Nodes {
     }
 
     /// Remembers that a lookup has found nothing, if the watch will report the name.
-    pub fn note_absent(&mut self, link: Link) {
+    pub(super) fn note_absent(&mut self, link: Link) {
         if let Some(dir) = self.get_mut(link.dir).filter(|dir| dir.watch.is_some() && dir.absent.len() < MAX_ABSENT) {
             dir.absent.insert(link.name);
         }
     }
 
-    pub fn is_absent(&self, link: &Link) -> bool {
+    pub(super) fn is_absent(&self, link: &Link) -> bool {
         self.get(link.dir).is_some_and(|dir| dir.absent.contains(&link.name))
     }
 
     /// Forgets that a name was absent, and returns whether it was.
-    pub fn take_absent(&mut self, link: &Link) -> bool {
+    pub(super) fn take_absent(&mut self, link: &Link) -> bool {
         self.get_mut(link.dir).is_some_and(|dir| dir.absent.remove(&link.name))
     }
 
     /// The path of a name, unless a directory above it has lost its own.
-    pub fn path(&self, link: &Link) -> Option<Vec<u8>> {
+    pub(super) fn path(&self, link: &Link) -> Option<Vec<u8>> {
         let dir = self.path_of(link.dir)?;
         Some(if link.dir == FileId::ROOT { link.name.to_vec() } else { [&*dir, b"/", &link.name].concat() })
     }
 
     /// The path of a file's newest name.
-    pub fn path_of(&self, file: FileId) -> Option<Arc<[u8]>> {
+    pub(super) fn path_of(&self, file: FileId) -> Option<Arc<[u8]>> {
         if file == FileId::ROOT {
             return Some(Arc::default());
         }
@@ -243,7 +243,7 @@ impl Nodes {
     }
 
     /// Takes a reference to a file, which gets an id if it has none.
-    pub fn enter(&mut self, link: Option<Link>, status: Status) -> FileId {
+    pub(super) fn enter(&mut self, link: Option<Link>, status: Status) -> FileId {
         let known = link.as_ref().map_or_else(|| self.with_identity(&status), |link| self.id_at(link, &status));
         let file = known.unwrap_or_else(|| {
             self.last_id += 1;
@@ -273,7 +273,7 @@ impl Nodes {
     }
 
     /// Records that the run has made a file what it is now.
-    pub fn note_own(&mut self, file: FileId) {
+    pub(super) fn note_own(&mut self, file: FileId) {
         let Some(node) = self.by_id.get(&file) else { return };
         let status = node.status;
         for link in node.links.clone() {
@@ -282,14 +282,14 @@ impl Nodes {
         }
     }
 
-    pub fn hold(&mut self, file: FileId) {
+    pub(super) fn hold(&mut self, file: FileId) {
         if let Some(node) = self.get_mut(file) {
             node.references += 1;
         }
     }
 
     /// Records that a name leads to a file.
-    pub fn name(&mut self, link: Link, file: FileId) {
+    pub(super) fn name(&mut self, link: Link, file: FileId) {
         if self.at(&link) == Some(file) || file == FileId::ROOT {
             return;
         }
@@ -315,7 +315,7 @@ impl Nodes {
     }
 
     /// Records that a name is gone, and returns the file that it led to.
-    pub fn unname(&mut self, link: &Link) -> Option<FileId> {
+    pub(super) fn unname(&mut self, link: &Link) -> Option<FileId> {
         let file = self.by_link.remove(link)?;
         self.recent.note_lost(link, file);
         if let Some(node) = self.by_id.get_mut(&file) {
@@ -334,7 +334,7 @@ impl Nodes {
     }
 
     /// Records that the run has removed a name. Without any other, the file's numbers may be reused at once.
-    pub fn remove(&mut self, link: &Link) {
+    pub(super) fn remove(&mut self, link: &Link) {
         if let Some(node) = self.at(link).and_then(|file| self.by_id.get_mut(&file)) {
             let inode = &mut node.status.inode;
             inode.nlink = if inode.is_dir() { 0 } else { inode.nlink.saturating_sub(1) };
@@ -348,7 +348,7 @@ impl Nodes {
     }
 
     /// Records that the name `link` of a file now leads to a copy, which takes over its id.
-    pub fn replace_content(&mut self, file: FileId, link: &Link, status: Status) {
+    pub(super) fn replace_content(&mut self, file: FileId, link: &Link, status: Status) {
         let Some(node) = self.by_id.get_mut(&file) else { return };
         let old = std::mem::replace(&mut node.status, status).identity;
         for other in node.links.clone().iter().filter(|other| *other != link) {
@@ -361,7 +361,7 @@ impl Nodes {
         self.leave_siblings(file, old);
     }
 
-    pub fn release(&mut self, file: FileId, count: u64) {
+    pub(super) fn release(&mut self, file: FileId, count: u64) {
         let mut first = Some((file, count));
         let mut pending = Vec::new();
         while let Some((file, count)) = first.take().or_else(|| pending.pop()) {
@@ -413,7 +413,7 @@ impl Node {
     }
 
     /// Removes a handle, and with a file's last one what is kept for its writes.
-    pub fn close(&mut self, handle: Handle) {
+    pub(super) fn close(&mut self, handle: Handle) {
         self.handles.retain(|other| *other != handle);
         if self.handles.is_empty() && !self.status.is_dir() {
             self.own = None;
@@ -422,7 +422,7 @@ impl Node {
     }
 
     /// Takes a status that the front end learns of, because it has caused it.
-    pub fn update(&mut self, status: Status) {
+    pub(super) fn update(&mut self, status: Status) {
         self.status = status;
         self.reported = status.stamp();
     }

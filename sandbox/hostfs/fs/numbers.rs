@@ -10,17 +10,17 @@ const TAG_SHIFT: u32 = 48;
 /// Tags count down from here, since file systems that use these bits themselves count up. The one above is for held files.
 const FIRST_TAG: u64 = 0x7FFE;
 
-pub struct ShownNumbers {
+pub(crate) struct ShownNumbers {
     /// In the order in which they were met. The first is that of the top directory.
     devices: Vec<(u32, u32)>,
 }
 
 impl ShownNumbers {
-    pub fn new(top: FileNumber) -> ShownNumbers {
+    pub(super) fn new(top: FileNumber) -> ShownNumbers {
         ShownNumbers { devices: vec![top.device] }
     }
 
-    pub fn of(&mut self, file: FileNumber) -> u64 {
+    pub(super) fn of(&mut self, file: FileNumber) -> u64 {
         let position = self.devices.iter().position(|device| *device == file.device).unwrap_or_else(|| {
             self.devices.push(file.device);
             self.devices.len() - 1

@@ -13,7 +13,7 @@ const MAX_NAMES: usize = 16_384;
 /// What has happened to names in this period and the last one. A period ends whenever the events are read, and the event
 /// of a change may miss the first reading.
 #[derive(Default)]
-pub struct Recent {
+pub(crate) struct Recent {
     current: HashMap<Link, Note>,
     earlier: HashMap<Link, Note>,
 }
@@ -27,41 +27,41 @@ enum Note {
 }
 
 /// Who has made a name what it is.
-pub enum Author {
+pub(crate) enum Author {
     Run,
     Host { previous: Option<FileId> },
 }
 
 impl Recent {
     /// Records what the run has left at a name.
-    pub fn note_own(&mut self, link: Link, status: Option<Status>) {
+    pub(super) fn note_own(&mut self, link: Link, status: Option<Status>) {
         self.insert(link, Note::Own(status.map(version)));
     }
 
     /// Records that a file has lost a name. Any call can find that out before the event is read.
-    pub fn note_lost(&mut self, link: &Link, file: FileId) {
+    pub(super) fn note_lost(&mut self, link: &Link, file: FileId) {
         if !matches!(self.get(link), Some(Note::Lost(_))) {
             self.insert(link.clone(), Note::Lost(file));
         }
     }
 
     /// The file that somebody else has taken a name from.
-    pub fn lost(&self, link: &Link) -> Option<FileId> {
+    pub(super) fn lost(&self, link: &Link) -> Option<FileId> {
         if let Some(Note::Lost(file)) = self.get(link) { Some(file) } else { None }
     }
 
     /// Whether the last that happened to a name was the run's doing.
-    pub fn has_own(&self, link: &Link) -> bool {
+    pub(super) fn has_own(&self, link: &Link) -> bool {
         matches!(self.get(link), Some(Note::Own(_)))
     }
 
     /// Whether a name has what the run has left there.
-    pub fn is_own(&self, link: &Link, status: Option<Status>) -> bool {
+    pub(super) fn is_own(&self, link: &Link, status: Option<Status>) -> bool {
         self.get(link) == Some(Note::Own(status.map(version)))
     }
 
     /// Attributes the present `status` of a name that had an event.
-    pub fn take_author(&mut self, link: &Link, status: Option<Status>) -> Author {
+    pub(super) fn take_author(&mut self, link: &Link, status: Option<Status>) -> Author {
         let previous = match self.get(link) {
             Some(Note::Own(left)) if left == status.map(version) => return Author::Run,
             Some(Note::Lost(file)) => Some(file),
@@ -72,7 +72,7 @@ impl Recent {
         Author::Host { previous }
     }
 
-    pub fn end_period(&mut self) {
+    pub(super) fn end_period(&mut self) {
         self.earlier = std::mem::take(&mut self.current);
     }
 

@@ -14,12 +14,12 @@ use nexus_kernel::vfs::Invalidation;
 use super::HostFs;
 
 /// With the time that a pass takes, such a change shows within a minute.
-pub const INTERVAL: Duration = Duration::from_secs(50);
+pub(super) const INTERVAL: Duration = Duration::from_secs(50);
 /// Renames wait while this many files are examined.
 const BATCH_FILES: usize = 64;
 
 /// Starts a pass on a thread of its own, so that the watch goes on reporting.
-pub fn start(fs: &Weak<HostFs>, modified: HashSet<FileId>) {
+pub(super) fn start(fs: &Weak<HostFs>, modified: HashSet<FileId>) {
     let fs = fs.clone();
     let work = move || {
         pass(&fs);
@@ -42,7 +42,7 @@ fn expire_name(fs: &Weak<HostFs>, file: FileId) {
 }
 
 /// Invalidates the attributes of each known file that is not as it was reported.
-pub fn pass(fs: &Weak<HostFs>) {
+pub(crate) fn pass(fs: &Weak<HostFs>) {
     let Some(mut files) = fs.upgrade().map(|fs| fs.nodes.lock().all_files()) else { return };
     // The files of a directory mostly have consecutive ids, and then share its descriptor.
     files.cold_sort();

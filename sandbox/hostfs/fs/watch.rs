@@ -26,7 +26,7 @@ const DELAY: Duration = Duration::from_millis(5);
 /// How long the watching thread may outlive the file system.
 const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub struct Watch {
+pub(crate) struct Watch {
     inotify: OwnedFd,
     pub limit: usize,
     /// The known files that the host has changed in place since the last recheck. It stays locked while events are reported.
@@ -54,7 +54,7 @@ struct Summary {
 
 impl Watch {
     /// Returns `None` if inotify is used up, or would miss changes of this directory.
-    pub fn new(host: &Root) -> Option<Watch> {
+    pub(super) fn new(host: &Root) -> Option<Watch> {
         for top in host.tops() {
             if !HostTraits::of(host.directory(top, OFlags::PATH).ok()?).is_local {
                 return None;
@@ -66,7 +66,7 @@ impl Watch {
         Some(Watch { inotify, limit: limit / SHARE_OF_WATCHES, modified: Mutex::default() })
     }
 
-    pub fn add(&self, host: &Root, path: &[u8]) -> Option<i32> {
+    pub(super) fn add(&self, host: &Root, path: &[u8]) -> Option<i32> {
         let dir = host.directory(path, OFlags::PATH).ok()?;
         let changes = WatchFlags::MODIFY | WatchFlags::ATTRIB | WatchFlags::CLOSE_WRITE;
         let names = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE;
@@ -78,7 +78,7 @@ impl Watch {
         .ok()
     }
 
-    pub fn remove(&self, watch: i32) {
+    pub(super) fn remove(&self, watch: i32) {
         let _ = inotify::remove_watch(&self.inotify, watch);
     }
 
@@ -91,7 +91,7 @@ impl Watch {
     }
 
     /// Reports the events that are waiting. It returns only after those that another thread has taken are reported too.
-    pub fn report_waiting(&self, fs: &HostFs) {
+    pub(super) fn report_waiting(&self, fs: &HostFs) {
         let mut modified = self.modified.lock();
         let events = self.take();
         if events.iter().any(|event| event.flags.contains(ReadFlags::QUEUE_OVERFLOW)) {
@@ -119,7 +119,7 @@ impl Watch {
 }
 
 /// Reports the host's changes until the file system is gone.
-pub fn follow(fs: &Weak<HostFs>, watch: &Watch) {
+pub(super) fn follow(fs: &Weak<HostFs>, watch: &Watch) {
     let mut rechecked = Instant::now();
     loop {
         if rechecked.elapsed() >= recheck::INTERVAL {

@@ -12,7 +12,7 @@ const MAX_DIRECTORIES: usize = 1000;
 const NOT_SEARCHED: [&[u8]; 5] = [b".git", b"node_modules", b"site-packages", b"target", b"__pycache__"];
 
 /// Searches breadth first. A directory that cannot be listed has none.
-pub fn nested(host: &Root) -> Vec<Vec<u8>> {
+pub(super) fn nested(host: &Root) -> Vec<Vec<u8>> {
     let mut found = BTreeSet::new();
     let mut pending = VecDeque::from([Vec::new()]);
     let mut budget = MAX_DIRECTORIES;

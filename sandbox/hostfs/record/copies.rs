@@ -12,7 +12,7 @@ use super::Blob;
 use crate::disk::{Digest, Status, read_range};
 
 /// The mode of a copy that several blobs have had. No original with this mode is linked into a store.
-pub const SHARED_MODE: u32 = 0o1400;
+pub(crate) const SHARED_MODE: u32 = 0o1400;
 /// Sharing smaller files would gain little, and an undo can move an unshared copy back without needing space.
 const MIN_SHARED_BYTES: u64 = 64 << 10;
 const SAMPLE_BYTES: u64 = 4096;
@@ -22,13 +22,13 @@ const MAX_CANDIDATES: usize = 4;
 const MAX_SAMPLES: usize = 50_000;
 
 /// Whether a saved file may be the content of several blobs.
-pub fn is_shared(saved: &Status) -> bool {
+pub(crate) fn is_shared(saved: &Status) -> bool {
     saved.inode.mode == SHARED_MODE
 }
 
 /// What equal files agree in, and what takes little reading.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Sample {
+pub(crate) struct Sample {
     size_bytes: u64,
     ends: Digest,
     /// Evicting build output must free its space, so it is shared only with its kind.
@@ -37,7 +37,7 @@ pub struct Sample {
 
 impl Sample {
     /// Returns `None` for a file that is too small to share, or too large to compare.
-    pub fn of(file: &File, size_bytes: u64, is_build_output: bool) -> Result<Option<Sample>> {
+    pub(super) fn of(file: &File, size_bytes: u64, is_build_output: bool) -> Result<Option<Sample>> {
         if !(MIN_SHARED_BYTES..=Digest::MAX_BYTES).contains(&size_bytes) {
             return Ok(None);
         }
@@ -48,7 +48,7 @@ impl Sample {
 }
 
 #[derive(Default)]
-pub struct Copies {
+pub(crate) struct Copies {
     /// Newest first.
     by_sample: HashMap<Sample, Vec<Blob>>,
     samples: HashMap<Blob, Sample>,
@@ -57,15 +57,15 @@ pub struct Copies {
 }
 
 impl Copies {
-    pub fn candidates(&self, sample: Sample) -> Vec<Blob> {
+    pub(super) fn candidates(&self, sample: Sample) -> Vec<Blob> {
         self.by_sample.get(&sample).cloned().unwrap_or_default()
     }
 
-    pub fn is_candidate(&self, blob: Blob) -> bool {
+    pub(super) fn is_candidate(&self, blob: Blob) -> bool {
         self.samples.contains_key(&blob)
     }
 
-    pub fn add(&mut self, blob: Blob, sample: Sample) {
+    pub(super) fn add(&mut self, blob: Blob, sample: Sample) {
         if self.by_sample.len() >= MAX_SAMPLES {
             self.forget_candidates();
         }
@@ -79,14 +79,14 @@ impl Copies {
         self.samples.insert(blob, sample);
     }
 
-    pub fn remove(&mut self, blob: Blob) {
+    pub(super) fn remove(&mut self, blob: Blob) {
         self.duplicates.remove(&blob);
         if let Some(sample) = self.samples.remove(&blob) {
             self.by_sample.entry(sample).or_default().retain(|other| *other != blob);
         }
     }
 
-    pub fn forget_candidates(&mut self) {
+    pub(super) fn forget_candidates(&mut self) {
         self.by_sample.clear();
         self.samples.clear();
     }

@@ -14,7 +14,7 @@ use crate::disk::{Digest, DirectoryId, FileNumber};
 
 /// One fact. The order of the variants is part of the format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Entry {
+pub(crate) enum Entry {
     /// The following entries were written during this boot of the machine.
     Boot(String),
     /// A change of the path begins, and the path is not as the run left it. `None` stands for no file.
@@ -76,27 +76,27 @@ impl Entry {
 
 /// The old and the new path of a file or directory.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Renamed {
+pub(crate) struct Renamed {
     pub from: Vec<u8>,
     pub to: Vec<u8>,
 }
 
 impl Renamed {
-    pub fn new(from: &[u8], to: &[u8]) -> Renamed {
+    pub(crate) fn new(from: &[u8], to: &[u8]) -> Renamed {
         Renamed { from: from.to_vec(), to: to.to_vec() }
     }
 
-    pub fn reversed(&self) -> Renamed {
+    pub(crate) fn reversed(&self) -> Renamed {
         Renamed::new(&self.to, &self.from)
     }
 
     /// Returns where the rename takes a path, if it concerns that.
-    pub fn apply(&self, path: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn apply(&self, path: &[u8]) -> Option<Vec<u8>> {
         below(path, &self.from).map(|rest| join(&self.to, rest))
     }
 
     /// Takes the entries that it concerns out of a map, and returns them under their new paths.
-    pub fn take_from<T>(&self, map: &mut BTreeMap<Vec<u8>, T>) -> BTreeMap<Vec<u8>, T> {
+    pub(crate) fn take_from<T>(&self, map: &mut BTreeMap<Vec<u8>, T>) -> BTreeMap<Vec<u8>, T> {
         let paths: Vec<_> = entries_within(map, &self.from).map(|(path, _)| path.clone()).collect();
         paths.iter().filter_map(|path| self.apply(path).zip(map.remove(path))).collect()
     }
@@ -104,7 +104,7 @@ impl Renamed {
 
 /// A directory that a run has renamed as a whole. Neither of its paths is at, above or below a path of another.
 #[derive(Clone, Debug)]
-pub struct Move {
+pub(crate) struct Move {
     pub paths: Renamed,
     pub id: DirectoryId,
     /// Each of its files has an interval at its new path.
@@ -115,7 +115,7 @@ pub struct Move {
 
 /// What is left to undo of the refs of a repository.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Remainder {
+pub(crate) struct Remainder {
     pub git_dir: Vec<u8>,
     /// The intervals that it concerns.
     pub sequences: RangeInclusive<u64>,
@@ -125,7 +125,7 @@ pub struct Remainder {
 
 /// The kind of unit that a branch has pinned. The order of the variants is part of the format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Pin {
+pub(crate) enum Pin {
     Git,
     OtherRepository,
     Database,
@@ -133,14 +133,14 @@ pub enum Pin {
 
 /// See [`Entry::Released`].
 #[derive(Clone, Copy)]
-pub struct Released {
+pub(crate) struct Released {
     pub blob: Blob,
     pub number: FileNumber,
 }
 
 /// A time in which nobody but the run has changed a path.
 #[derive(Clone, Debug)]
-pub struct Interval {
+pub(crate) struct Interval {
     /// The checkpoint after which it began. The start of the run is 0.
     pub checkpoint: u32,
     /// The number of the entry that began it.
@@ -183,7 +183,7 @@ impl Span {
 
 /// Spares each step of a timeline a pass over all intervals.
 #[derive(Default)]
-pub struct PathIndex {
+pub(crate) struct PathIndex {
     /// A path at which each blob was found.
     pub found_at: HashMap<Blob, Arc<[u8]>>,
     by_checkpoint: BTreeMap<u32, Vec<Arc<[u8]>>>,
@@ -191,7 +191,7 @@ pub struct PathIndex {
 
 /// All that a journal says.
 #[derive(Default)]
-pub struct Record {
+pub(crate) struct Record {
     /// The intervals of each path, oldest first.
     pub paths: BTreeMap<Vec<u8>, Vec<Interval>>,
     /// The intervals that have been undone, whose versions can still be shown.
@@ -230,11 +230,11 @@ pub struct Record {
 }
 
 impl Record {
-    pub fn last(&self, path: &[u8]) -> Option<&Interval> {
+    pub(crate) fn last(&self, path: &[u8]) -> Option<&Interval> {
         self.paths.get(path)?.last()
     }
 
-    pub fn index(&self) -> &PathIndex {
+    pub(crate) fn index(&self) -> &PathIndex {
         self.index.get_or_init(|| {
             let mut index = PathIndex::default();
             for (path, intervals) in &self.paths {
@@ -249,7 +249,7 @@ impl Record {
     }
 
     /// The paths that may have changed in a span, in order, with all their intervals.
-    pub fn paths_in(&self, span: Span) -> Vec<(&Vec<u8>, &Vec<Interval>)> {
+    pub(crate) fn paths_in(&self, span: Span) -> Vec<(&Vec<u8>, &Vec<Interval>)> {
         let Some(until) = span.until else { return self.paths.iter().collect() };
         let mut paths = BTreeSet::new();
         for (_, changed) in self.index().by_checkpoint.range(span.since..until.max(span.since)) {
@@ -259,13 +259,13 @@ impl Record {
     }
 
     /// Whether any longer path starts with the same bytes.
-    pub fn has_extension_of(&self, path: &[u8]) -> bool {
+    pub(crate) fn has_extension_of(&self, path: &[u8]) -> bool {
         let next = self.paths.range::<[u8], _>((Bound::Excluded(path), Bound::Unbounded)).next();
         next.is_some_and(|(next, _)| next.starts_with(path))
     }
 
     /// The number of the last entry.
-    pub fn position(&self) -> u64 {
+    pub(crate) fn position(&self) -> u64 {
         self.entries
     }
 
@@ -289,22 +289,22 @@ impl Record {
         }
     }
 
-    pub fn last_mut(&mut self, path: &[u8]) -> Option<&mut Interval> {
+    pub(crate) fn last_mut(&mut self, path: &[u8]) -> Option<&mut Interval> {
         self.paths.get_mut(path)?.last_mut()
     }
 
-    pub fn new_blob(&mut self) -> Blob {
+    pub(crate) fn new_blob(&mut self) -> Blob {
         self.last_blob += 1;
         Blob(self.last_blob)
     }
 
     /// Whether the path had no directory at some time when the run came to it.
-    pub fn is_new_directory(&self, path: &[u8]) -> bool {
+    pub(crate) fn is_new_directory(&self, path: &[u8]) -> bool {
         self.paths.get(path).into_iter().flatten().any(|one| !one.found.as_ref().is_some_and(Version::is_dir))
     }
 
     /// Returns the path that a file had before it, or a directory above it, was renamed.
-    pub fn origin(&self, path: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn origin(&self, path: &[u8]) -> Option<Vec<u8>> {
         if self.origins.is_empty() {
             return None;
         }
@@ -312,7 +312,7 @@ impl Record {
     }
 
     /// Whether the file at a path is one that was found, there or elsewhere.
-    pub fn was_found(&self, path: &[u8]) -> bool {
+    pub(crate) fn was_found(&self, path: &[u8]) -> bool {
         self.last(path).is_some_and(|last| last.found.is_some()) || self.origin(path).is_some()
     }
 

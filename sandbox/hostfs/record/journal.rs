@@ -21,16 +21,16 @@ const GAP: &[u8] = &[0; 16];
 /// While changes go on, the file's modification time is renewed this often.
 const RENEWAL: Duration = Duration::from_millis(10);
 /// Further changes are left out of [`Journal::touched`].
-pub const MAX_TOUCHED: usize = 100_000;
+pub(crate) const MAX_TOUCHED: usize = 100_000;
 
 /// A path whose change has begun or ended.
-pub struct Touched {
+pub(crate) struct Touched {
     pub path: Vec<u8>,
     pub is_open: bool,
 }
 
 /// A record and its file. Each entry is its length and its CRC-32C, as 32-bit little-endian numbers, and then postcard.
-pub struct Journal {
+pub(crate) struct Journal {
     pub record: Record,
     /// The latest changes, if somebody follows them.
     pub touched: Option<Vec<Touched>>,
@@ -44,7 +44,7 @@ pub struct Journal {
 
 impl Journal {
     /// Opens or creates the journal in a directory. A torn last entry is dropped.
-    pub fn open(home: &Path) -> Result<Journal> {
+    pub(crate) fn open(home: &Path) -> Result<Journal> {
         let opened = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(home.join(FILE));
         let mut file = opened.map_err(|error| Error::from_io(format!("open {}", home.join(FILE).display()), &error))?;
         let inode = Status::of(&file)?.inode;
@@ -94,12 +94,12 @@ impl Journal {
     }
 
     /// Whether its run or branch has yet to start.
-    pub fn is_new(&self) -> bool {
+    pub(crate) fn is_new(&self) -> bool {
         !self.is_format_1 && !self.record.has_start && self.record.paths.is_empty() && self.record.undone.is_empty()
     }
 
     /// Adds an entry, which then survives the process but not yet a power cut.
-    pub fn append(&mut self, entry: Entry) -> Result<()> {
+    pub(crate) fn append(&mut self, entry: Entry) -> Result<()> {
         // Release 0.2.0 would take an entry that it does not know for a torn one, and cut the file there.
         if self.is_format_1 && !entry.is_of_format_1() {
             let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
@@ -135,7 +135,7 @@ impl Journal {
     }
 
     /// Notes that the run is about to change a file. After a crash, any later change is known to be somebody else's.
-    pub fn renew(&mut self) {
+    pub(crate) fn renew(&mut self) {
         if self.renewed.elapsed() > RENEWAL {
             self.renewed = Instant::now();
             let _ = self.file.set_modified(SystemTime::now());
@@ -143,7 +143,7 @@ impl Journal {
     }
 
     /// Records that the files are durable, and makes the journal so.
-    pub fn sync(&mut self) -> Result<()> {
+    pub(crate) fn sync(&mut self) -> Result<()> {
         self.append(Entry::Synced)?;
         self.file.sync_data().or_error()
     }

@@ -8,9 +8,12 @@ mod store;
 mod superseded;
 mod version;
 
-pub use copies::{SHARED_MODE, is_shared};
-pub use entries::{Entry, Interval, Move, Pin, Record, Remainder, Renamed, Span};
-pub use journal::{Journal, MAX_TOUCHED, Touched};
-pub use store::{Budget, LARGE_BYTES, Room, Store, evict_build_output};
+pub(crate) use copies::{SHARED_MODE, is_shared};
+pub use entries::Span;
+pub(crate) use entries::{Entry, Interval, Move, Pin, Record, Remainder, Renamed};
+pub(crate) use journal::{Journal, MAX_TOUCHED, Touched};
+pub use store::{Budget, evict_build_output};
+pub(crate) use store::{LARGE_BYTES, Room, Store};
 pub use superseded::{evict_superseded, superseded_bytes};
-pub use version::{Blob, Content, Stored, Version, own_blob};
+pub(crate) use version::{Blob, own_blob};
+pub use version::{Content, Stored, Version};

@@ -10,7 +10,7 @@ type ReadVersion<'a> = &'a dyn Fn(&[u8], &Version) -> Option<Vec<u8>>;
 
 impl Record {
     /// Reads the refs that one version of a reftable's list stands for. A table never changes, so any version of it will do.
-    pub fn reftable(&self, git_dir: &[u8], list: Option<&Version>, read: ReadVersion<'_>) -> Option<Stack> {
+    pub(crate) fn reftable(&self, git_dir: &[u8], list: Option<&Version>, read: ReadVersion<'_>) -> Option<Stack> {
         let list = read(&join(git_dir, reftable::LIST), list?)?;
         let read_table = |table: &[u8]| {
             let path = join(git_dir, table);

@@ -21,7 +21,7 @@ use super::superseded::{MAX_RUN_BYTES, Superseded};
 use crate::disk::{Location, OrError, Root, Status, Syncer, copy_content, has_same_bytes, read_range};
 
 /// A larger file is copied without a lock, so that other changes go on.
-pub const LARGE_BYTES: u64 = 8 << 20;
+pub(crate) const LARGE_BYTES: u64 = 8 << 20;
 const DIRECTORY: &str = "blobs";
 /// Ends the names of the blobs that a build can make again.
 const BUILD_SUFFIX: &str = ".build";
@@ -49,14 +49,14 @@ pub trait Budget: Send + Sync {
 
 /// What may be given up to save a blob.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Room {
+pub(crate) enum Room {
     /// Only saved build output.
     Spare,
     /// The oldest runs too.
     Needed,
 }
 
-pub struct Store {
+pub(crate) struct Store {
     dir: PathBuf,
     pub root: Arc<Root>,
     budget: Arc<dyn Budget>,
@@ -116,7 +116,7 @@ fn remove_build_output(root: &Root) -> u64 {
 
 impl Store {
     /// Opens or creates the store in the directory of a run or branch.
-    pub fn open(home: &Path, budget: Arc<dyn Budget>) -> Result<Store> {
+    pub(crate) fn open(home: &Path, budget: Arc<dyn Budget>) -> Result<Store> {
         let dir = home.join(DIRECTORY);
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).or_error()?;
         let root = Arc::new(Root::open(&dir.canonicalize().or_error()?)?);
@@ -139,12 +139,12 @@ impl Store {
     }
 
     /// The space that the saved content takes.
-    pub fn used_bytes(&self) -> u64 {
+    pub(crate) fn used_bytes(&self) -> u64 {
         self.used_bytes.load(Ordering::Relaxed)
     }
 
     /// The free space on its disk.
-    pub fn free_bytes(&self) -> u64 {
+    pub(crate) fn free_bytes(&self) -> u64 {
         #[cfg(test)]
         if self.simulates_full_disk.load(Ordering::Relaxed) {
             return 0;
@@ -153,34 +153,34 @@ impl Store {
     }
 
     /// Whether build output has been evicted, or was not saved, for lack of room.
-    pub fn has_lost_build_output(&self) -> bool {
+    pub(crate) fn has_lost_build_output(&self) -> bool {
         self.has_lost_build_output.load(Ordering::Relaxed)
     }
 
     /// Lets a blob that has not been saved yet be the first to go.
-    pub fn mark_as_build_output(&self, blob: Blob) {
+    pub(crate) fn mark_as_build_output(&self, blob: Blob) {
         self.build_output.lock().insert(blob);
     }
 
-    pub fn is_build_output(&self, blob: Blob) -> bool {
+    pub(crate) fn is_build_output(&self, blob: Blob) -> bool {
         self.build_output.lock().contains(&blob)
     }
 
     /// The name of a blob in [`Store::root`].
-    pub fn name(&self, blob: Blob) -> Vec<u8> {
+    pub(crate) fn name(&self, blob: Blob) -> Vec<u8> {
         format!("{}{}", blob.0, if self.is_build_output(blob) { BUILD_SUFFIX } else { "" }).into_bytes()
     }
 
-    pub fn status(&self, blob: Blob) -> Option<Status> {
+    pub(crate) fn status(&self, blob: Blob) -> Option<Status> {
         self.root.status(&self.name(blob)).ok().flatten()
     }
 
-    pub fn open_blob(&self, blob: Blob) -> Result<File> {
+    pub(crate) fn open_blob(&self, blob: Blob) -> Result<File> {
         self.root.inspect(&self.name(blob))?.open_regular()
     }
 
     /// Saves a file by giving it another name. Returns `false` if that takes a copy.
-    pub fn link(&self, blob: Blob, file: &Location<'_>, status: &Status) -> Result<bool> {
+    pub(crate) fn link(&self, blob: Blob, file: &Location<'_>, status: &Status) -> Result<bool> {
         if is_shared(status) {
             return Ok(false);
         }
@@ -195,7 +195,7 @@ impl Store {
     }
 
     /// Saves a copy, in place of what the blob has had. It takes no space if the store has made an equal one.
-    pub fn copy(&self, blob: Blob, file: &File, room: Room) -> Result<()> {
+    pub(crate) fn copy(&self, blob: Blob, file: &File, room: Room) -> Result<()> {
         let inode = Status::of(file)?.inode;
         self.copies.lock().remove(blob);
         // Whatever prevents sharing, a copy will do.
@@ -234,17 +234,17 @@ impl Store {
     }
 
     /// Whether a blob has taken no space, because an equal one was there.
-    pub fn is_duplicate(&self, blob: Blob) -> bool {
+    pub(crate) fn is_duplicate(&self, blob: Blob) -> bool {
         self.copies.lock().duplicates.contains(&blob)
     }
 
     /// Shares none of the present copies with later blobs, because an undo may make them live files.
-    pub fn stop_sharing(&self) {
+    pub(crate) fn stop_sharing(&self) {
         self.copies.lock().forget_candidates();
     }
 
     /// Keeps a copy of a run's own version that is about to be destroyed, if there is room to spare.
-    pub fn keep_superseded(
+    pub(crate) fn keep_superseded(
         &self,
         path: &[u8],
         position: u64,
@@ -266,14 +266,14 @@ impl Store {
     }
 
     /// Durably saves a file of a git pack.
-    pub fn add_pack_file(&self, name: &str, content: &[u8]) -> Result<()> {
+    pub(crate) fn add_pack_file(&self, name: &str, content: &[u8]) -> Result<()> {
         self.write(name.as_bytes(), content.len() as u64, Room::Needed, |mut file| {
             file.write_all(content).and_then(|()| file.sync_all()).or_error()
         })
     }
 
     /// Returns the saved packs as a git directory.
-    pub fn packs(&self) -> Result<MemoryFiles> {
+    pub(crate) fn packs(&self) -> Result<MemoryFiles> {
         let mut files = MemoryFiles::default();
         for entry in self.root.list(b"")?.into_iter().filter(|entry| entry.name.starts_with(PACK_PREFIX)) {
             let content = read_range(&self.root.locate(&entry.name)?.open_regular()?, 0, u64::MAX)?;
@@ -296,14 +296,14 @@ impl Store {
         self.charged(name, bytes, room, write).map(drop).inspect_err(|_| drop(partial.remove(false)))
     }
 
-    pub fn remove(&self, blob: Blob) {
+    pub(crate) fn remove(&self, blob: Blob) {
         if let Some(removed) = self.unlink(blob) {
             self.refund(freed_by_removal(&removed));
         }
     }
 
     /// Removes blobs that have become live files. Those that were shared have lost the mode that says so.
-    pub fn release(&self, blobs: &BTreeSet<Blob>) {
+    pub(crate) fn release(&self, blobs: &BTreeSet<Blob>) {
         let mut seen = HashSet::new();
         for blob in blobs {
             if let Some(removed) = self.unlink(*blob)
@@ -322,17 +322,17 @@ impl Store {
     }
 
     /// The size beyond which it takes no copies that it can do without.
-    pub fn share_bytes(&self) -> u64 {
+    pub(crate) fn share_bytes(&self) -> u64 {
         self.budget.share_bytes()
     }
 
     /// Whether this much more would leave it within its share of the space.
-    pub fn is_within_share(&self, bytes: u64) -> bool {
+    pub(crate) fn is_within_share(&self, bytes: u64) -> bool {
         self.used_bytes().saturating_add(bytes) <= self.budget.share_bytes()
     }
 
     /// The names of the blobs that were saved since the last call or sync.
-    pub fn take_new_names(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn take_new_names(&self) -> Vec<Vec<u8>> {
         let mut unsynced = self.unsynced.lock();
         let new = unsynced.names.get(unsynced.taken..).unwrap_or_default().to_vec();
         unsynced.taken = unsynced.names.len();
@@ -340,14 +340,14 @@ impl Store {
     }
 
     /// Has the next sync cover all blobs. Whoever had the store open before may have left some that are not durable.
-    pub fn mark_all_unsynced(&self) -> Result<()> {
+    pub(crate) fn mark_all_unsynced(&self) -> Result<()> {
         let entries = self.root.list(b"")?;
         self.unsynced.lock().names.extend(entries.iter().map(|entry| entry.name.to_vec()));
         Ok(())
     }
 
     /// Makes the blobs that were saved or marked since the last sync durable, and all names.
-    pub fn sync(&self, syncer: &Syncer) -> Result<()> {
+    pub(crate) fn sync(&self, syncer: &Syncer) -> Result<()> {
         let mut unsynced = self.unsynced.lock();
         unsynced.names.cold_sort();
         unsynced.names.dedup();

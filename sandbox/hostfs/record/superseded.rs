@@ -19,9 +19,9 @@ const DIRECTORY: &str = "superseded";
 const MAX_PER_PATH: usize = 10;
 /// The most that one run keeps of all paths, and their greatest size.
 const MAX_PER_RUN: usize = 10_000;
-pub const MAX_RUN_BYTES: u64 = 256 << 20;
+pub(super) const MAX_RUN_BYTES: u64 = 256 << 20;
 
-pub struct Superseded {
+pub(crate) struct Superseded {
     dir: PathBuf,
     /// Those that this process has made, oldest first. Some may be gone.
     all: VecDeque<Kept>,
@@ -37,7 +37,7 @@ struct Kept {
 }
 
 /// A copy that is still there.
-pub struct SupersededVersion {
+pub(crate) struct SupersededVersion {
     /// The number of the journal's last entry when it was destroyed.
     pub position: u64,
     pub root: Arc<Root>,
@@ -61,15 +61,15 @@ pub fn evict_superseded(home: &Path) {
 }
 
 impl Superseded {
-    pub fn new(home: &Path) -> Superseded {
+    pub(super) fn new(home: &Path) -> Superseded {
         Superseded { dir: home.join(DIRECTORY), all: VecDeque::new(), counts: HashMap::new(), bytes: 0, last_number: 0 }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    pub fn add(&mut self, path: &[u8], position: u64, file: &File) -> Result<()> {
+    pub(super) fn add(&mut self, path: &[u8], position: u64, file: &File) -> Result<()> {
         let bytes = Status::of(file)?.inode.size;
         let path_hash = hash_of(path);
         self.last_number += 1;
@@ -106,14 +106,14 @@ impl Superseded {
         }
     }
 
-    pub fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         while !self.all.is_empty() {
             self.remove(0);
         }
     }
 
     /// The copies of a path, oldest first. They are not synced, so one that a power cut has cut short is left out.
-    pub fn of(&self, path: &[u8]) -> Result<Vec<SupersededVersion>> {
+    pub(crate) fn of(&self, path: &[u8]) -> Result<Vec<SupersededVersion>> {
         let Some(dir) = unless_absent(self.dir.canonicalize().or_error())? else { return Ok(Vec::new()) };
         let root = Arc::new(Root::open(&dir)?);
         let path_hash = hash_of(path);

@@ -41,13 +41,13 @@ pub struct Stored {
 }
 
 /// The blob of a regular file, unless that is the host's below a branch.
-pub fn own_blob(version: Option<&Version>) -> Option<Blob> {
+pub(crate) fn own_blob(version: Option<&Version>) -> Option<Blob> {
     Some(version?.stored().filter(|stored| !stored.is_below_branch)?.blob)
 }
 
 impl Version {
     /// Reads the version that `status` describes.
-    pub fn read(file: &Location<'_>, status: &Status, blob: Blob) -> Result<Version> {
+    pub(crate) fn read(file: &Location<'_>, status: &Status, blob: Blob) -> Result<Version> {
         let Status { number, inode, is_below_branch, .. } = *status;
         let content = match inode.kind {
             FileKind::Regular => Content::File(Stored { blob, number, size: inode.size, is_below_branch }),
@@ -59,7 +59,7 @@ impl Version {
     }
 
     /// The same, if its content is known.
-    pub fn with_content(file: &Location<'_>, status: &Status, content: Content) -> Version {
+    pub(crate) fn with_content(file: &Location<'_>, status: &Status, content: Content) -> Version {
         let inode = status.inode;
         Version {
             content,
@@ -71,15 +71,15 @@ impl Version {
         }
     }
 
-    pub fn stored(&self) -> Option<Stored> {
+    pub(crate) fn stored(&self) -> Option<Stored> {
         if let Content::File(stored) = self.content { Some(stored) } else { None }
     }
 
-    pub fn is_dir(&self) -> bool {
+    pub(crate) fn is_dir(&self) -> bool {
         self.content == Content::Directory
     }
 
-    pub fn kind(&self) -> FileKind {
+    pub(crate) fn kind(&self) -> FileKind {
         match self.content {
             Content::File(_) => FileKind::Regular,
             Content::Directory => FileKind::Directory,
@@ -89,7 +89,7 @@ impl Version {
     }
 
     /// Whether the file still is this version. A directory's entries are versions of their own.
-    pub fn describes(&self, status: &Status) -> bool {
+    pub(crate) fn describes(&self, status: &Status) -> bool {
         // The device's number may have changed at a remount.
         let is_same_file =
             |stored: Stored| stored.number.inode == status.number.inode && stored.size == status.inode.size;
@@ -99,12 +99,12 @@ impl Version {
             && self.stored().is_none_or(is_same_file)
     }
 
-    pub fn attributes(&self) -> Attributes {
+    pub(crate) fn attributes(&self) -> Attributes {
         let xattrs = self.xattrs.iter().map(|xattr| (xattr.name.clone(), xattr.value.clone())).collect();
         Attributes { mode: self.mode, uid: self.uid, gid: self.gid, xattrs }
     }
 
-    pub fn with_attributes(&self, attributes: Attributes) -> Version {
+    pub(crate) fn with_attributes(&self, attributes: Attributes) -> Version {
         let Attributes { mode, uid, gid, xattrs } = attributes;
         let xattrs = xattrs.into_iter().map(|(name, value)| Xattr { name, value }).collect();
         Version { content: self.content.clone(), mode, uid, gid, xattrs, mtime: self.mtime }

@@ -31,7 +31,7 @@ impl Recording<'_> {
     }
 
     /// Records what `apply` does to some paths, through another recorder, as a revert.
-    pub fn revert<T>(&mut self, paths: &[&[u8]], apply: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub(crate) fn revert<T>(&mut self, paths: &[&[u8]], apply: impl FnOnce() -> Result<T>) -> Result<T> {
         self.append(Entry::Reverting(true))?;
         let result = self.change_for(Purpose::Removal, paths, |this| {
             paths.iter().try_for_each(|path| this.save_copy_at(path))?;

@@ -261,12 +261,12 @@ impl Recorder {
 }
 
 impl Recording<'_> {
-    pub fn record(&self) -> &Record {
+    pub(crate) fn record(&self) -> &Record {
         &self.state.journal.record
     }
 
     /// Creates a file of any kind.
-    pub fn create<T>(&mut self, path: &[u8], create: impl FnOnce(&Location<'_>) -> Result<T>) -> Result<T> {
+    pub(crate) fn create<T>(&mut self, path: &[u8], create: impl FnOnce(&Location<'_>) -> Result<T>) -> Result<T> {
         if self.tree.status(path)?.is_some() {
             return Err(Error::Exists);
         }
@@ -291,7 +291,7 @@ impl Recording<'_> {
     }
 
     /// Gives a file another name. The new name of an open file without any has no `source`.
-    pub fn link(
+    pub(crate) fn link(
         &mut self,
         source: Option<&[u8]>,
         path: &[u8],
@@ -309,13 +309,13 @@ impl Recording<'_> {
         })
     }
 
-    pub fn remove(&mut self, path: &[u8], is_dir: bool) -> Result<()> {
+    pub(crate) fn remove(&mut self, path: &[u8], is_dir: bool) -> Result<()> {
         self.tree.host.check_movable(path)?;
         self.change_for(Purpose::Removal, &[path], |this| this.unnaming(path, |this| this.tree.remove(path, is_dir)))
     }
 
     /// Puts the file at `new` in the place of `path`. The host's directory must have both, or else the branch.
-    pub fn replace(&mut self, path: &[u8], new: &Location<'_>) -> Result<()> {
+    pub(crate) fn replace(&mut self, path: &[u8], new: &Location<'_>) -> Result<()> {
         let linked = self.state.known.get(&new.status()?.number).filter(|known| known.saved == Saved::AsLink).copied();
         self.change(&[path], |this| {
             let target = match this.tree.status(path)? {
@@ -334,7 +334,7 @@ impl Recording<'_> {
     /// Makes a file safe to change in place, and returns whether it is stored elsewhere than before.
     ///
     /// A branch copies it. So does a run in place if the file has other names, since those may be outside the directory.
-    pub fn make_private(&mut self, path: &[u8]) -> Result<bool> {
+    pub(crate) fn make_private(&mut self, path: &[u8]) -> Result<bool> {
         let status = self.tree.status(path)?.ok_or(Error::Stale)?;
         if status.is_below_branch {
             return self.change(&[path], |this| this.tree.for_change(path)).map(|_| true);
@@ -353,7 +353,7 @@ impl Recording<'_> {
     }
 
     /// Changes the mode, owner, times or extended attributes of a file that [`Recording::make_private`] has prepared.
-    pub fn set_attributes(&mut self, path: &[u8], set: impl FnOnce(&Location<'_>) -> Result<()>) -> Result<()> {
+    pub(crate) fn set_attributes(&mut self, path: &[u8], set: impl FnOnce(&Location<'_>) -> Result<()>) -> Result<()> {
         let before = self.tree.status(path)?.ok_or(Error::Stale)?;
         let names = self.names_of(Some(path), &before)?;
         self.change(&names.iter().map(Vec::as_slice).collect::<Vec<_>>(), |this| {
@@ -369,7 +369,7 @@ impl Recording<'_> {
     }
 
     /// Changes the content of an open file, which may have lost its `path`. The change lasts until [`Recording::close`].
-    pub fn write<T>(
+    pub(crate) fn write<T>(
         &mut self,
         path: Option<&[u8]>,
         file: &File,
@@ -417,30 +417,30 @@ impl Recording<'_> {
     }
 
     /// Completes the changes of [`Recording::write`].
-    pub fn close(&mut self, path: &[u8], status: &Status) -> Result<()> {
+    fn close(&mut self, path: &[u8], status: &Status) -> Result<()> {
         self.names_of(Some(path), status)?.iter().try_for_each(|name| self.settle(name))
     }
 
     /// Adds an entry that says what has been undone.
-    pub fn append(&mut self, entry: Entry) -> Result<()> {
+    pub(crate) fn append(&mut self, entry: Entry) -> Result<()> {
         self.state.journal.append(entry)
     }
 
     /// Removes saved content that an undo has made live files.
-    pub fn discard(&mut self, blobs: &BTreeSet<Blob>) {
+    pub(crate) fn discard(&mut self, blobs: &BTreeSet<Blob>) {
         self.state.known.retain(|_, known| !blobs.contains(&known.blob));
         self.store.release(blobs);
     }
 
     /// Ends all changes in progress, and keeps the versions that the run has left since the last sync.
-    pub fn settle_all(&mut self) -> Result<()> {
+    pub(crate) fn settle_all(&mut self) -> Result<()> {
         // The run may have written its own rules meanwhile.
         self.state.worth = Worth::in_project(&self.tree.project());
         self.notice_returned_directories()?;
         self.settle_and_keep(&Vec::from_iter(self.record().unsynced.iter().cloned()))
     }
 
-    pub fn sync(&mut self) -> Result<()> {
+    pub(crate) fn sync(&mut self) -> Result<()> {
         let _access = OwnerAccess::begin();
         self.settle_all()?;
         self.save_dropped_commits();

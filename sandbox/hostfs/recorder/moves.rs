@@ -15,12 +15,12 @@ use crate::disk::{DirectoryId, OwnerAccess};
 use crate::record::{Entry, Move, Renamed};
 
 /// Saving the files of a larger directory would make its rename take seconds.
-pub const MAX_SAVED_ENTRIES: usize = 5000;
+pub(super) const MAX_SAVED_ENTRIES: usize = 5000;
 /// Each move is compared with all others.
 const MAX_MOVES: usize = 1000;
 
 impl Recording<'_> {
-    pub fn rename(&mut self, from: &[u8], to: &[u8], mode: RenameMode) -> Result<()> {
+    pub(crate) fn rename(&mut self, from: &[u8], to: &[u8], mode: RenameMode) -> Result<()> {
         self.tree.host.check_movable(from)?;
         self.tree.host.check_movable(to)?;
         let paths = Renamed::new(from, to);
@@ -142,7 +142,7 @@ impl Recording<'_> {
     }
 
     /// Ends the moves whose directories are at their old paths: somebody has moved them back, or a crash came first.
-    pub fn notice_returned_directories(&mut self) -> Result<()> {
+    pub(super) fn notice_returned_directories(&mut self) -> Result<()> {
         for moved in self.record().moves.clone() {
             let at_old_path = self.tree.status(&moved.paths.from).ok().flatten().and_then(|now| now.directory_id());
             let mut recorded = entries_within(&self.record().paths, &moved.paths.from).flat_map(|(_, all)| all);

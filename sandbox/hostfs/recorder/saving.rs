@@ -134,7 +134,7 @@ impl Recording<'_> {
     }
 
     /// Copies a file now, so that its later change cannot fail for lack of room.
-    pub fn save_now(&mut self, path: &[u8]) -> Result<()> {
+    pub(crate) fn save_now(&mut self, path: &[u8]) -> Result<()> {
         self.change(&[path], |this| this.save_copy_at(path))
     }
 

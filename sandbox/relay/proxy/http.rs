@@ -94,7 +94,7 @@ pub(crate) struct Head {
 }
 
 impl Head {
-    pub fn read(stream: impl Read) -> io::Result<Self> {
+    pub(crate) fn read(stream: impl Read) -> io::Result<Self> {
         let bytes = read_head(stream)?;
         let mut headers = room_for_headers(&bytes);
         let mut response = httparse::Response::new(&mut headers);
@@ -111,12 +111,12 @@ impl Head {
         Ok(Self { status, status_line, headers: Headers::of(response.headers) })
     }
 
-    pub fn has(&self, header: &str) -> bool {
+    pub(crate) fn has(&self, header: &str) -> bool {
         self.headers.get(header).is_some()
     }
 
     /// Encodes it as the last message of its connection.
-    pub fn encode_as_last(&self) -> Vec<u8> {
+    pub(crate) fn encode_as_last(&self) -> Vec<u8> {
         self.headers.encode(self.status_line.clone(), &[])
     }
 }
@@ -140,7 +140,7 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    pub fn read(stream: impl Read) -> io::Result<Self> {
+    pub(crate) fn read(stream: impl Read) -> io::Result<Self> {
         let bytes = read_head(stream)?;
         let mut headers = room_for_headers(&bytes);
         let mut request = httparse::Request::new(&mut headers);
@@ -177,17 +177,17 @@ impl Request {
         Ok(Self { method: method.to_owned(), target, path: path.to_owned(), version, headers, body })
     }
 
-    pub fn is_for_tunnel(&self) -> bool {
+    pub(crate) fn is_for_tunnel(&self) -> bool {
         self.method == "CONNECT"
     }
 
-    pub fn expects_continue(&self) -> bool {
+    pub(crate) fn expects_continue(&self) -> bool {
         self.headers.get("expect").is_some()
     }
 
     /// Sends it to `target`, whatever it names itself. `proxy_headers` are given if
     /// `server` is a proxy.
-    pub fn send(
+    pub(crate) fn send(
         &self,
         target: &Endpoint,
         proxy_headers: Option<&str>,

@@ -29,7 +29,7 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    pub fn new(host: &str, port: u16) -> Self {
+    pub(crate) fn new(host: &str, port: u16) -> Self {
         Self { host: host.trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase(), port }
     }
 
@@ -61,7 +61,7 @@ pub(crate) struct Proxies {
 }
 
 impl Proxies {
-    pub fn new(get: impl Fn(&str) -> Option<String>) -> Self {
+    pub(crate) fn new(get: impl Fn(&str) -> Option<String>) -> Self {
         // As in curl, the lower-case variable wins.
         let value = |name: &str| [&name.to_lowercase(), name].into_iter().filter_map(&get).find(|url| !url.is_empty());
         let setting = |variable| value(variable).map(|url| Setting { variable, url });
@@ -75,13 +75,13 @@ impl Proxies {
     }
 
     /// Where the user's proxies listen.
-    pub fn endpoints(&self) -> Vec<Endpoint> {
+    pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         let settings = [&self.http, &self.https, &self.all].into_iter().flatten();
         settings.filter_map(|setting| Some(Proxy::parse(&setting.url)?.endpoint)).collect()
     }
 
     /// The proxy for a name or an address, or `None` for a direct connection.
-    pub fn choose(&self, host: &str, port: u16) -> Result<Option<Proxy>, Refusal> {
+    pub(crate) fn choose(&self, host: &str, port: u16) -> Result<Option<Proxy>, Refusal> {
         let of_port = if port == 80 { &self.http } else { &self.https };
         let Some(setting) = of_port.as_ref().or(self.all.as_ref()) else { return Ok(None) };
         let is_loopback = host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
@@ -155,19 +155,19 @@ impl Proxy {
     }
 
     /// Whether it can be given a name instead of an address.
-    pub fn resolves_names(&self) -> bool {
+    pub(crate) fn resolves_names(&self) -> bool {
         self.protocol != Protocol::Socks4
     }
 
     /// The header lines that every request to an HTTP proxy has.
-    pub fn headers(&self) -> String {
+    pub(crate) fn headers(&self) -> String {
         let Some(Credentials { user, password }) = &self.credentials else { return String::new() };
         let encoded = base64::engine::general_purpose::STANDARD.encode([user.as_slice(), b":", password].concat());
         format!("Proxy-Authorization: Basic {encoded}\r\n")
     }
 
     /// Turns `stream`, a blocking connection to the proxy, into a tunnel to `target`.
-    pub fn tunnel(&self, mut stream: &TcpStream, target: &Endpoint) -> Result<Tunnel, Refusal> {
+    pub(crate) fn tunnel(&self, mut stream: &TcpStream, target: &Endpoint) -> Result<Tunnel, Refusal> {
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         match self.protocol {
             Protocol::Socks4 | Protocol::Socks4a => socks::connect_v4(stream, target, self.credentials.as_ref())?,

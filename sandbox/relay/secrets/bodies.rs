@@ -29,7 +29,7 @@ pub(super) struct Upload {
 
 impl Upload {
     /// Adds to `inspected`. Returns false at the end of the body.
-    pub async fn inspect_more(&mut self) -> Result<bool, Denial> {
+    pub(super) async fn inspect_more(&mut self) -> Result<bool, Denial> {
         if self.inspected.len() > MAX_INSPECTED_BYTES {
             return Err(Denial::Unclassified("it is too long"));
         }
@@ -39,13 +39,13 @@ impl Upload {
         Ok(true)
     }
 
-    pub async fn inspect_all(&mut self) -> Result<&[u8], Denial> {
+    pub(super) async fn inspect_all(&mut self) -> Result<&[u8], Denial> {
         while self.inspect_more().await? {}
         Ok(&self.inspected)
     }
 
     /// Most clients read no response until they have sent everything.
-    pub async fn discard(mut self) {
+    pub(super) async fn discard(mut self) {
         while let Some(Ok(_)) = self.rest.frame().await {}
     }
 }

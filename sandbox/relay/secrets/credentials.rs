@@ -48,7 +48,7 @@ pub(super) struct Swap<'a> {
 }
 
 impl Swap<'_> {
-    pub fn header_value(&self, value: &str) -> String {
+    pub(super) fn header_value(&self, value: &str) -> String {
         let text = self.text.replace(&self.secret.stand_in, value);
         if self.is_basic { format!("Basic {}", STANDARD.encode(text)) } else { text }
     }
@@ -62,7 +62,7 @@ pub(super) struct HostSecrets<'a> {
 }
 
 impl<'a> HostSecrets<'a> {
-    pub fn swaps(&self, request: &Parts) -> Result<Vec<Swap<'a>>, Denial> {
+    pub(super) fn swaps(&self, request: &Parts) -> Result<Vec<Swap<'a>>, Denial> {
         self.check_url(request)?;
         let mut swaps = Vec::new();
         for (header, value) in &request.headers {

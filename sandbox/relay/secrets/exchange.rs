@@ -93,7 +93,7 @@ pub(crate) struct Exchange<'a> {
 
 impl Exchange<'_> {
     /// Returns when the command has closed the connection, as it does at the latest with its sandbox.
-    pub fn serve(&self, client: TcpStream) -> io::Result<()> {
+    pub(crate) fn serve(&self, client: TcpStream) -> io::Result<()> {
         // tokio's vectored writes lack MSG_NOSIGNAL.
         SigSet::from(Signal::SIGPIPE).thread_block()?;
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(self.serve_requests(client))

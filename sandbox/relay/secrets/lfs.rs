@@ -53,11 +53,11 @@ pub(super) fn operation(request: &[u8]) -> Result<Operation, Denial> {
 pub(super) struct BatchResponse(Value);
 
 impl BatchResponse {
-    pub fn parse(body: &[u8]) -> io::Result<BatchResponse> {
+    pub(super) fn parse(body: &[u8]) -> io::Result<BatchResponse> {
         serde_json::from_slice(body).map(BatchResponse).map_err(|_| io::Error::other("the response is not Git LFS's"))
     }
 
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
         self.0.to_string().into_bytes()
     }
 
@@ -73,7 +73,7 @@ impl BatchResponse {
         all
     }
 
-    pub fn asks_for_transfer(&mut self) -> bool {
+    pub(super) fn asks_for_transfer(&mut self) -> bool {
         !self.actions().is_empty()
     }
 }
@@ -93,7 +93,7 @@ pub(super) struct Logins(Mutex<VecDeque<Login>>);
 
 impl Logins {
     /// Takes out the logins for hosts with a secret, and leaves stand-ins. The relay sees no request to another host.
-    pub fn take_from(&self, response: &mut BatchResponse, settings: &Settings, secrets: &[String]) {
+    pub(super) fn take_from(&self, response: &mut BatchResponse, settings: &Settings, secrets: &[String]) {
         let mut all = self.0.lock();
         for action in response.actions() {
             let Some(Value::String(href)) = action.get("href") else { continue };
@@ -115,7 +115,7 @@ impl Logins {
     }
 
     /// The login for which a request has the stand-in.
-    pub fn find(&self, host: &str, request: &Parts) -> Option<Login> {
+    pub(super) fn find(&self, host: &str, request: &Parts) -> Option<Login> {
         if request.headers.get(AUTHORIZATION)? != LOGIN_STAND_IN {
             return None;
         }

@@ -22,7 +22,7 @@ pub(super) enum PullRequestName {
 }
 
 impl PullRequestName {
-    pub fn numbered(owner: &str, repository: &str, number: &str) -> PullRequestName {
+    pub(super) fn numbered(owner: &str, repository: &str, number: &str) -> PullRequestName {
         PullRequestName::Numbered(format!("{owner}/{repository}/{number}").to_ascii_lowercase())
     }
 }
@@ -44,7 +44,7 @@ pub(super) struct PullRequests(Mutex<VecDeque<Opened>>);
 
 impl PullRequests {
     /// Reads the response to a request that opens one. A response that names none allows nothing.
-    pub fn note_opened(&self, host: &str, api: Api, response: &[u8]) {
+    pub(super) fn note_opened(&self, host: &str, api: Api, response: &[u8]) {
         let Ok(response) = serde_json::from_slice::<Value>(response) else { return };
         let (id, url) = match api {
             Api::Rest => ("/node_id", "/html_url"),
@@ -68,7 +68,7 @@ impl PullRequests {
         all.push_back(Opened { host: host.to_owned(), name });
     }
 
-    pub fn check_own(&self, host: &str, name: &PullRequestName) -> Result<(), Denial> {
+    pub(super) fn check_own(&self, host: &str, name: &PullRequestName) -> Result<(), Denial> {
         let is_own = self.0.lock().iter().any(|opened| opened.host == host && opened.name == *name);
         if is_own { Ok(()) } else { Err(Denial::OtherPullRequest) }
     }

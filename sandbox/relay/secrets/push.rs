@@ -27,7 +27,7 @@ struct Update {
 
 impl Push {
     /// Reads on in `body`, which has grown since the last call. Returns whether the list is complete.
-    pub fn parse(&mut self, body: &[u8]) -> Result<bool, Denial> {
+    pub(super) fn parse(&mut self, body: &[u8]) -> Result<bool, Denial> {
         loop {
             let rest = body.get(self.parsed_bytes..).unwrap_or_default();
             let Some(digits) = rest.get(..LENGTH_BYTES) else { return Ok(false) };
@@ -65,7 +65,7 @@ impl Push {
         Ok(())
     }
 
-    pub fn check(&self, rule: &PushRule) -> Result<(), Denial> {
+    pub(super) fn check(&self, rule: &PushRule) -> Result<(), Denial> {
         // GitLab merges a branch, and Gitea publishes a repository, if an option asks for it.
         if self.capabilities.contains("push-options") {
             return Err(Denial::Unclassified("it has push options"));
@@ -83,7 +83,7 @@ impl Push {
     }
 
     /// A server's report that all updates have failed, if the client reads one. git shows no reason for an HTTP error.
-    pub fn rejection(&self, reason: &str) -> Option<Vec<u8>> {
+    pub(super) fn rejection(&self, reason: &str) -> Option<Vec<u8>> {
         if !self.capabilities.contains("report-status") {
             return None;
         }

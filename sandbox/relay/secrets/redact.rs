@@ -18,14 +18,14 @@ pub(super) struct Redactor {
 }
 
 impl Redactor {
-    pub fn new(values: &[String]) -> Redactor {
+    pub(super) fn new(values: &[String]) -> Redactor {
         let forms: BTreeSet<_> = values.iter().flat_map(|value| forms(value)).filter(|form| !form.is_empty()).collect();
         let mut forms: Vec<_> = forms.iter().map(|form| Finder::new(form).into_owned()).collect();
         forms.sort_by_key(|form| std::cmp::Reverse(form.needle().len()));
         Redactor { forms, has_spaces: values.iter().any(|value| value.contains(' ')) }
     }
 
-    pub fn redact(&self, bytes: &mut [u8]) {
+    pub(super) fn redact(&self, bytes: &mut [u8]) {
         for form in &self.forms {
             for start in form.find_iter(bytes).collect::<Vec<_>>() {
                 bytes.get_mut(start..start + form.needle().len()).unwrap_or_default().fill(b'*');
@@ -37,7 +37,7 @@ impl Redactor {
     ///
     /// The last word stays whatever its letters are. If only a real prefix did, the command could have guesses echoed,
     /// and learn the value letter by letter from what arrives late. Streamed events end in a newline, and never wait.
-    pub fn take_safe(&self, pending: &mut Vec<u8>) -> Vec<u8> {
+    pub(super) fn take_safe(&self, pending: &mut Vec<u8>) -> Vec<u8> {
         self.redact(pending);
         let longest = self.forms.first().map_or(0, |form| form.needle().len());
         let is_of_value = |byte: &&u8| byte.is_ascii_graphic() || self.has_spaces && **byte == b' ';

@@ -59,7 +59,7 @@ pub(super) struct Tls {
 }
 
 impl Tls {
-    pub fn new(names: Vec<String>, roots: &Roots) -> io::Result<Tls> {
+    pub(super) fn new(names: Vec<String>, roots: &Roots) -> io::Result<Tls> {
         let Issued { authority, certificate, key } = issue(names).map_err(io::Error::other)?;
         #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());

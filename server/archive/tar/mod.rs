@@ -15,16 +15,16 @@ use std::ops::Range;
 
 use nexus_kernel::Timestamp;
 
-pub use header::is_header;
+pub(crate) use header::is_header;
 pub use reader::Reader;
 pub use writer::Writer;
 
 /// The unit of an archive.
-pub const BLOCK_BYTES: u64 = 512;
+pub(crate) const BLOCK_BYTES: u64 = 512;
 /// The most data ranges of a sparse file.
-pub const MAX_RANGES: usize = 1 << 20;
+pub(crate) const MAX_RANGES: usize = 1 << 20;
 /// Stands for an owner or group that Linux cannot represent.
-pub const NO_ID: u32 = u32::MAX;
+pub(crate) const NO_ID: u32 = u32::MAX;
 /// The name of the extended headers that [`Writer`] writes. Other programs put the entry's name into theirs.
 const OWN_HEADER_NAME: &[u8] = b"./PaxHeader";
 /// The most bytes in the extended headers of one entry.

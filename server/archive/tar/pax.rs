@@ -10,14 +10,14 @@ use percent_encoding::percent_decode;
 use super::invalid;
 
 /// The keyword of each ACL, with the name of its extended attribute.
-pub const ACL_KEYS: [(&[u8], &[u8]); 2] =
+pub(super) const ACL_KEYS: [(&[u8], &[u8]); 2] =
     [(b"SCHILY.acl.access", XATTR_ACL_ACCESS), (b"SCHILY.acl.default", XATTR_ACL_DEFAULT)];
-pub const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
+pub(super) const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 
 const NANOS_PER_SEC: u32 = 1_000_000_000;
 
 /// Appends the record `LENGTH KEY=VALUE\n`, whose length counts its own digits.
-pub fn push(records: &mut Vec<u8>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+pub(super) fn push(records: &mut Vec<u8>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
     let (key, value) = (key.as_ref(), value.as_ref());
     let (rest, digits) = (key.len() + value.len() + 3, |number: usize| number.to_string().len());
     let length = rest + digits(rest + digits(rest));
@@ -25,7 +25,7 @@ pub fn push(records: &mut Vec<u8>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]
 }
 
 /// Takes the first record off `records`, and returns its key and value.
-pub fn pop<'a>(records: &mut &'a [u8]) -> io::Result<(&'a [u8], &'a [u8])> {
+pub(super) fn pop<'a>(records: &mut &'a [u8]) -> io::Result<(&'a [u8], &'a [u8])> {
     let split = |all: &'a [u8]| {
         let (length, _) = split_once(all, b' ')?;
         let (record, rest) = all.split_at_checked(decimal(length).ok()?)?;
@@ -41,12 +41,12 @@ fn split_once(text: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
     text.get(..at).zip(text.get(at + 1..))
 }
 
-pub fn decimal<T: FromStr>(text: &[u8]) -> io::Result<T> {
+pub(super) fn decimal<T: FromStr>(text: &[u8]) -> io::Result<T> {
     let number = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     number.ok_or_else(|| invalid("an extended header has an invalid number"))
 }
 
-pub fn format_time(Timestamp { sec, nsec }: Timestamp) -> String {
+pub(super) fn format_time(Timestamp { sec, nsec }: Timestamp) -> String {
     match nsec {
         0 => sec.to_string(),
         _ if sec < 0 => format!("-{}.{:09}", -(sec + 1), NANOS_PER_SEC.saturating_sub(nsec)),
@@ -55,7 +55,7 @@ pub fn format_time(Timestamp { sec, nsec }: Timestamp) -> String {
 }
 
 /// Parses decimal seconds. Digits beyond nanoseconds are dropped.
-pub fn parse_time(text: &[u8]) -> io::Result<Timestamp> {
+pub(super) fn parse_time(text: &[u8]) -> io::Result<Timestamp> {
     let (whole, fraction) = split_once(text, b'.').unwrap_or((text, b""));
     let digits: Vec<u8> = fraction.iter().chain(b"000000000").take(9).copied().collect();
     let (sec, nsec): (i64, u32) = (decimal(whole)?, decimal(&digits)?);
@@ -67,7 +67,7 @@ pub fn parse_time(text: &[u8]) -> io::Result<Timestamp> {
 
 /// Escapes the name of an extended attribute for use in a keyword. GNU tar would not decode more than these two
 /// characters, and a general encoder also escapes all that is not ASCII.
-pub fn escape(name: &[u8]) -> Vec<u8> {
+pub(super) fn escape(name: &[u8]) -> Vec<u8> {
     let escaped = name.iter().flat_map(|byte| match byte {
         b'%' => b"%25".as_slice(),
         b'=' => b"%3D".as_slice(),
@@ -77,7 +77,7 @@ pub fn escape(name: &[u8]) -> Vec<u8> {
 }
 
 /// Reverses [`escape`]. As in GNU tar, every other `%XX` stands for itself.
-pub fn unescape(keyword: &[u8]) -> Vec<u8> {
+pub(super) fn unescape(keyword: &[u8]) -> Vec<u8> {
     let mut name = Vec::new();
     for part in keyword.chunk_by(|_, next| *next != b'%') {
         match part.split_at_checked(3) {

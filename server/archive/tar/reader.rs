@@ -111,12 +111,12 @@ impl<R: Read> Reader<R> {
     }
 
     /// What was unusual about the end of the archive, once that has been reached.
-    pub fn warning(&self) -> Option<&'static str> {
+    pub(crate) fn warning(&self) -> Option<&'static str> {
         self.warning
     }
 
     /// The number of bytes read so far.
-    pub fn position(&self) -> u64 {
+    pub(crate) fn position(&self) -> u64 {
         self.position
     }
 
@@ -170,7 +170,7 @@ impl<R: Read> Reader<R> {
     }
 
     /// Fills `buffer` with the next bytes.
-    pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+    pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<()> {
         self.input.read_exact(buffer).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => truncated(),
             _ => error,

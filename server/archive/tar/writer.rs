@@ -48,7 +48,7 @@ impl<W: Write> Writer<W> {
     }
 
     /// Ends the archive within an entry. tar takes one that ends between entries for complete.
-    pub fn abandon(&mut self, is_within_entry: bool) {
+    pub(crate) fn abandon(&mut self, is_within_entry: bool) {
         if !is_within_entry {
             let _ = self.pad().and_then(|()| self.write(&extension_header(BLOCK_BYTES).0));
         }

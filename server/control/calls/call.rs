@@ -26,7 +26,7 @@ pub fn unexpected(reply: &Reply) -> CodedError {
 }
 
 /// [`Reply`], or one of the enums that are nested in it.
-pub trait Answer: Sized {
+pub(crate) trait Answer: Sized {
     fn from_reply(reply: Reply) -> CodedResult<Self>;
     fn into_reply(self) -> Reply;
 }

@@ -66,12 +66,12 @@ pub(crate) struct Access<'a> {
 }
 
 impl<'a> Access<'a> {
-    pub fn new(volume: &'a Volume, caller: &'a Caller) -> Access<'a> {
+    pub(crate) fn new(volume: &'a Volume, caller: &'a Caller) -> Access<'a> {
         Access { volume, caller, readable: RefCell::default(), zones: RefCell::default() }
     }
 
     /// Fails unless the caller has the level for a request. No path has to be resolved for this.
-    pub fn check_level(&self, request: &Request) -> CodedResult<()> {
+    pub(crate) fn check_level(&self, request: &Request) -> CodedResult<()> {
         match (self.below_operator(), request) {
             (Some(principal), Request::Snapshots { ask }) if own_snapshots::covers(principal, ask) => {
                 own::check_not_inherited(self.volume, self.caller, ask)?;
@@ -110,7 +110,7 @@ impl<'a> Access<'a> {
     }
 
     /// Fails unless the caller has the rights on the files that a request is about.
-    pub fn check_rights(&self, request: &Request, naming: Naming<'_>, served: &Served) -> CodedResult<()> {
+    pub(crate) fn check_rights(&self, request: &Request, naming: Naming<'_>, served: &Served) -> CodedResult<()> {
         if self.caller.is_admin() {
             return Ok(());
         }
@@ -196,12 +196,12 @@ impl<'a> Access<'a> {
     }
 
     /// Whether the caller may read `dir` and everything below it.
-    pub fn may_read(&self, dir: FileId) -> bool {
+    pub(crate) fn may_read(&self, dir: FileId) -> bool {
         *self.readable.borrow_mut().entry(dir).or_insert_with(|| self.require(dir, Action::Read).is_ok())
     }
 
     /// Takes out of a reply what the caller may not see. Lists of snapshots and branches are filtered as they are made.
-    pub fn filter(&self, mut reply: Reply, mounts: &dyn Mounts) -> Reply {
+    pub(crate) fn filter(&self, mut reply: Reply, mounts: &dyn Mounts) -> Reply {
         match &mut reply {
             _ if self.caller.is_admin() => {}
             Reply::Status(status) => self.filter_status(status, &mounts.locations()),

@@ -26,24 +26,24 @@ pub(crate) enum Naming<'a> {
 }
 
 impl Naming<'_> {
-    pub fn is_root(self) -> bool {
+    pub(crate) fn is_root(self) -> bool {
         matches!(self, Naming::Root)
     }
 
     /// The file that has this inode number.
-    pub fn node(self, inode: u64) -> FileId {
+    pub(crate) fn node(self, inode: u64) -> FileId {
         match self {
             Naming::Mounts(mounted) => mounted.node(inode),
             Naming::Root => FileId(inode),
         }
     }
 
-    pub fn nodes(self, inodes: &[u64]) -> Vec<FileId> {
+    pub(crate) fn nodes(self, inodes: &[u64]) -> Vec<FileId> {
         inodes.iter().map(|inode| self.node(*inode)).collect()
     }
 
     /// The translation of paths for the services.
-    pub fn mount_map(self, mounts: &dyn Mounts) -> MountMap {
+    pub(crate) fn mount_map(self, mounts: &dyn Mounts) -> MountMap {
         match self {
             Naming::Mounts(_) => own_mounts(mounts),
             Naming::Root => MountMap::identity().on_server(own_mounts(mounts)),

@@ -27,7 +27,8 @@ use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-pub use self::handover::{AttachmentHandover, SavedAttachments};
+use self::handover::AttachmentHandover;
+pub use self::handover::SavedAttachments;
 use crate::exports::{Location, find_root};
 use crate::front_end::{BucketMount, LinuxMount, Mounts, Unmount};
 use crate::mountinfo;
@@ -176,14 +177,14 @@ impl Attachments {
     }
 
     /// Whether a bucket is attached at or below a directory.
-    pub fn is_any_within(&self, dir: FileId) -> bool {
+    pub(crate) fn is_any_within(&self, dir: FileId) -> bool {
         let active = self.active.lock();
         let tree = self.mounts.exports().tree();
         active.iter().filter_map(|active| active.in_table).any(|(covered, _)| tree.is_within(covered, dir))
     }
 
     /// The directories that buckets are attached to.
-    pub fn covered(&self) -> Vec<FileId> {
+    pub(crate) fn covered(&self) -> Vec<FileId> {
         self.active.lock().iter().filter_map(|active| Some(active.in_table?.0)).collect()
     }
 
@@ -278,7 +279,7 @@ impl Attachments {
     }
 
     /// Attaches a bucket at the absolute path `target`, optionally with modification times in object metadata.
-    pub fn attach(&self, target: &Path, spec: Spec, keep_mtime: bool) -> CodedResult<()> {
+    pub(crate) fn attach(&self, target: &Path, spec: Spec, keep_mtime: bool) -> CodedResult<()> {
         if let Some(condition) = self.list_condition() {
             return Err(error!(Damaged, "{}", condition.message));
         }
@@ -465,7 +466,7 @@ impl Attachments {
 
     /// Detaches the bucket at the absolute path `target`. Fails while files wait to be uploaded, unless `discard` is
     /// set.
-    pub fn detach(&self, target: &Path, discard: bool) -> CodedResult<()> {
+    pub(crate) fn detach(&self, target: &Path, discard: bool) -> CodedResult<()> {
         let active = self.active();
         let attached = active.get(self.position(&active, target)?).and_then(|active| active.attached.clone());
         drop(active);
@@ -533,7 +534,7 @@ impl Attachments {
     }
 
     /// Changes the limits of the bucket attached at `target`, and returns the resulting limits.
-    pub fn set_limits(&self, target: &Path, change: LimitsChange) -> CodedResult<SpecLimits> {
+    pub(crate) fn set_limits(&self, target: &Path, change: LimitsChange) -> CodedResult<SpecLimits> {
         let mut active = self.active();
         let at = self.position(&active, target)?;
         let Some(found) = active.get_mut(at) else { return Ok(SpecLimits::default()) };

@@ -131,7 +131,7 @@ impl Clients {
     }
 
     /// The sessions and counters, once the server has started.
-    pub fn status(&self) -> Option<ServerStatus> {
+    pub(super) fn status(&self) -> Option<ServerStatus> {
         let server = self.started()?;
         let clients = server.clients().into_iter().map(|client| ClientStatus {
             principal: client.principal,

@@ -7,7 +7,7 @@ use nexus_control::{
     NewShare, Parts, Reply, Request, RunRequest, SnapshotReply, SnapshotRequest, ZoneRequest, services_reply,
 };
 use nexus_errors::combinations::{self, Operation, Situation};
-use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
+use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::{BlobId, FileId};
 use nexus_services::api;
 use nexus_services::api::hooks::HookResponse;

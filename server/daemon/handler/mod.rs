@@ -18,7 +18,8 @@ use nexus_dashboard::{Backend, Dashboard};
 use nexus_errors::CodedResult;
 use nexus_services::Caller;
 
-pub use self::clients::{Clients, exiting};
+use self::clients::Clients;
+pub use self::clients::exiting;
 use crate::admission::access::{self, Access};
 use crate::admission::naming::{self, Naming};
 use crate::front_end::Daemon;

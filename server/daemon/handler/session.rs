@@ -30,7 +30,7 @@ pub(super) struct SavedLogin {
 }
 
 impl SavedLogin {
-    pub fn encode(mounts: &dyn Mounts, origin: &Origin, export: &Export) -> Option<String> {
+    pub(super) fn encode(mounts: &dyn Mounts, origin: &Origin, export: &Export) -> Option<String> {
         let view = mounts.exports().view_of(&export.volume).map(|view| view.save());
         let mount = export.volume.handover().save_mount();
         serde_json::to_string(&SavedLogin { origin: origin.clone(), view, mount }).ok()

@@ -23,7 +23,11 @@ pub(super) struct TicketLogin {
 }
 
 impl TicketLogin {
-    pub fn new(handler: &Weak<VolumeServer>, ticket: &str, saved: Option<SavedLogin>) -> Result<TicketLogin, Refusal> {
+    pub(super) fn new(
+        handler: &Weak<VolumeServer>,
+        ticket: &str,
+        saved: Option<SavedLogin>,
+    ) -> Result<TicketLogin, Refusal> {
         let (principal, user) = running(handler)?.volume().service_manager().ticket_holder(ticket).map_err(refusal)?;
         Ok(TicketLogin { handler: handler.clone(), ticket: ticket.to_owned(), principal, user, saved })
     }

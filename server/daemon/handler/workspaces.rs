@@ -65,7 +65,7 @@ fn ending_with(export: Export, end: impl Send + Sync + 'static) -> Export {
 
 impl Opening<'_> {
     /// Returns `None` for a client that wants the live view of its token.
-    pub fn open(&self) -> Result<Option<WorkspaceExport>, Refusal> {
+    pub(super) fn open(&self) -> Result<Option<WorkspaceExport>, Refusal> {
         let confinement: Confinement = match &self.request.confinement[..] {
             [] => Confinement::default(),
             json => serde_json::from_slice(json).map_err(|_| denied("the server does not know the run's rules"))?,

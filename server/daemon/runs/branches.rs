@@ -51,7 +51,7 @@ fn no_such_branch(name: &str) -> CodedError {
 }
 
 impl Branches {
-    pub fn new(data: &Path) -> Branches {
+    pub(super) fn new(data: &Path) -> Branches {
         Branches { dir: data.join("branches"), open: Mutex::default() }
     }
 
@@ -67,12 +67,12 @@ impl Branches {
         self.find(name)?.ok_or_else(|| no_such_branch(name))
     }
 
-    pub fn exists(&self, name: &str) -> bool {
+    pub(super) fn exists(&self, name: &str) -> bool {
         !matches!(self.find(name), Ok(None))
     }
 
     /// Creates the branch of a new run, unless that resumes it.
-    pub fn prepare(&self, runs: &Runs, name: &str, run: &RunStatus, frozen: bool) -> CodedResult<()> {
+    pub(super) fn prepare(&self, runs: &Runs, name: &str, run: &RunStatus, frozen: bool) -> CodedResult<()> {
         check_name(name)?;
         let Some(stored) = self.find(name)? else {
             let home = self.dir.join(name);
@@ -109,7 +109,7 @@ impl Branches {
         check_unused(runs, name, Some(run.number))
     }
 
-    pub fn tree(&self, name: &str) -> CodedResult<Tree> {
+    pub(super) fn tree(&self, name: &str) -> CodedResult<Tree> {
         let dir = self.read(name)?.directory.0;
         let mut open = self.open.lock();
         let branch = match open.get(name).and_then(Weak::upgrade) {

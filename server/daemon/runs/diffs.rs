@@ -16,7 +16,7 @@ use crate::snapshots::changes;
 /// The lines of more files are not counted.
 pub(super) const MAX_COUNTED_FILES: u64 = 2000;
 
-pub struct RunDiff {
+pub(crate) struct RunDiff {
     pub changes: Changes,
     /// Where its paths start.
     pub top: PathBuf,
@@ -24,13 +24,13 @@ pub struct RunDiff {
     pub notice: Option<String>,
 }
 
-pub enum Changes {
+pub(crate) enum Changes {
     InVolume(Box<nexus::snapshots::Diff>),
     OnHost(Box<Diff>),
 }
 
 #[derive(Clone, Copy)]
-pub enum Format {
+pub(crate) enum Format {
     Report(DiffDetail),
     /// Both versions of each file.
     Sides,
@@ -42,7 +42,7 @@ fn is_counted(change: &ChangedPath) -> bool {
 }
 
 impl RunDiff {
-    pub fn paths(&self, with_lines: bool) -> Box<dyn Iterator<Item = ChangedPath> + '_> {
+    pub(super) fn paths(&self, with_lines: bool) -> Box<dyn Iterator<Item = ChangedPath> + '_> {
         match &self.changes {
             Changes::InVolume(diff) => Box::new(diff.changes.iter().map(move |change| {
                 changes::changed_path(change, if with_lines { diff.line_counts(change) } else { None })
@@ -53,14 +53,14 @@ impl RunDiff {
         }
     }
 
-    pub fn texts(&self, index: usize) -> Option<[Vec<u8>; 2]> {
+    pub(super) fn texts(&self, index: usize) -> Option<[Vec<u8>; 2]> {
         match &self.changes {
             Changes::InVolume(diff) => diff.texts(diff.changes.get(index)?),
             Changes::OnHost(diff) => diff.changes.get(index)?.whole_texts(),
         }
     }
 
-    pub fn left_out(&self) -> &[PathBuf] {
+    pub(super) fn left_out(&self) -> &[PathBuf] {
         match &self.changes {
             Changes::InVolume(diff) => &diff.left_out,
             Changes::OnHost(diff) => &diff.left_out,
@@ -68,7 +68,7 @@ impl RunDiff {
     }
 
     /// Its files, without their programs.
-    pub fn files(&self) -> impl Iterator<Item = StepFile> {
+    pub(super) fn files(&self) -> impl Iterator<Item = StepFile> {
         self.paths(true).filter(is_counted).map(|change| StepFile {
             absolute_path: RawPath(self.top.join(&change.path.0)),
             change,
@@ -76,7 +76,7 @@ impl RunDiff {
         })
     }
 
-    pub fn count(diffs: &[RunDiff]) -> ChangeCounts {
+    pub(super) fn count(diffs: &[RunDiff]) -> ChangeCounts {
         let all = |with_lines| diffs.iter().flat_map(move |diff| diff.paths(with_lines)).filter(is_counted);
         let files = all(false).count() as u64;
         let add = |sum: (u64, u64), one: ChangedPath| {
@@ -86,7 +86,7 @@ impl RunDiff {
         ChangeCounts { files, lines, ignored: diffs.iter().map(|diff| diff.left_out().len() as u64).sum() }
     }
 
-    pub fn send(self, format: Format, parts: &mut Parts<'_>) -> CodedResult<()> {
+    pub(super) fn send(self, format: Format, parts: &mut Parts<'_>) -> CodedResult<()> {
         let detail = match format {
             Format::Report(detail) => detail,
             Format::Sides => self.send_sides(parts).map(|()| DiffDetail::Names)?,

@@ -106,7 +106,7 @@ pub(super) struct LostWork {
 }
 
 impl LostWork {
-    pub fn below(top: &Path, loss: Loss) -> LostWork {
+    pub(super) fn below(top: &Path, loss: Loss) -> LostWork {
         let replaced_by = loss.replaced_by.map(|path| top.join(reported(&path)));
         LostWork { path: top.join(reported(&loss.path)), point: loss.point, lines: loss.lines, replaced_by }
     }
@@ -135,17 +135,17 @@ pub(super) struct UndoOptions<'a> {
 
 impl<'a> UndoOptions<'a> {
     /// For an undo of all after a checkpoint.
-    pub fn since(checkpoint: u32, paths: &'a [PathArgument], dry_run: bool) -> UndoOptions<'a> {
+    pub(super) fn since(checkpoint: u32, paths: &'a [PathArgument], dry_run: bool) -> UndoOptions<'a> {
         UndoOptions { part: RunPart::Since(checkpoint), rewind: None, paths, dry_run, force: false, picker: None }
     }
 
-    pub fn extent<'l>(&self, log: &'l StepLog) -> CodedResult<Extent<'l>> {
+    pub(super) fn extent<'l>(&self, log: &'l StepLog) -> CodedResult<Extent<'l>> {
         let extent = log.extent(self.part)?;
         Ok(if self.rewind.is_some() { Extent { to: None, ..extent } } else { extent })
     }
 
     /// The checkpoint that it returns to. A *revert* has none: it takes back a step or some hunks.
-    pub fn checkpoint(&self) -> Option<u32> {
+    pub(super) fn checkpoint(&self) -> Option<u32> {
         if let (RunPart::Since(checkpoint), None) = (self.part, self.picker) { Some(checkpoint) } else { None }
     }
 }

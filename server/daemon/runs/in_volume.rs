@@ -43,13 +43,13 @@ pub(super) struct BeforeUndo {
 }
 
 impl BeforeUndo {
-    pub fn read(context: &Context<'_>, run: &RunStatus) -> CodedResult<BeforeUndo> {
+    pub(super) fn read(context: &Context<'_>, run: &RunStatus) -> CodedResult<BeforeUndo> {
         let records = context.served.volume.service_manager().undo_records(&run.agent, run.generation)?;
         Ok(BeforeUndo { last_event: context.log_end()?, records })
     }
 
     /// Fills in a trace. The files have changed already, so a failure is a note.
-    pub fn complete(self, context: &Context<'_>, run: &RunStatus, info: &mut UndoInfo, trace: &mut UndoTrace) {
+    pub(super) fn complete(self, context: &Context<'_>, run: &RunStatus, info: &mut UndoInfo, trace: &mut UndoTrace) {
         trace.snapshots.clone_from(&info.snapshots);
         match BeforeUndo::read(context, run) {
             Ok(now) => {

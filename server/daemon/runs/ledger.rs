@@ -70,7 +70,7 @@ pub(super) struct Unreadable {
 }
 
 impl Unreadable {
-    pub fn error(&self) -> CodedError {
+    pub(super) fn error(&self) -> CodedError {
         let Unreadable { number, cause } = self;
         error!(Damaged, "the record of run {number} could not be loaded ({cause})").hint(format!(
             "its files are kept: repair the record, or give the run up with `nexus-fuse runs --drop {number}`"
@@ -167,7 +167,7 @@ pub(super) fn write_json(path: &Path, value: &impl Serialize, is_durable: bool) 
 }
 
 impl Ledger {
-    pub fn new(data: &Path) -> Arc<Ledger> {
+    pub(super) fn new(data: &Path) -> Arc<Ledger> {
         let dir = data.join(RUNS);
         let to_read = dir.clone();
         Arc::new(Ledger {
@@ -183,29 +183,29 @@ impl Ledger {
     }
 
     /// Waits for other readers, and then keeps some runs from expiring.
-    pub fn pin(&self, numbers: impl FnOnce() -> Vec<u64>) -> Reading<'_> {
+    pub(super) fn pin(&self, numbers: impl FnOnce() -> Vec<u64>) -> Reading<'_> {
         let _turn = self.reading.lock();
         *self.pinned.lock() = numbers();
         Reading { ledger: self, _turn }
     }
 
     /// Pins a run and those that it undoes. Fails if it has expired, in which case its record would look empty.
-    pub fn read(&self, number: u64) -> CodedResult<Reading<'_>> {
+    pub(super) fn read(&self, number: u64) -> CodedResult<Reading<'_>> {
         let reading = self.pin(|| std::iter::successors(Some(number), |run| self.get(*run).ok()?.undoes).collect());
         if self.is_kept(number) { Ok(reading) } else { Err(versions_gone(number)) }
     }
 
     /// The directory of a run.
-    pub fn home(&self, number: u64) -> PathBuf {
+    pub(super) fn home(&self, number: u64) -> PathBuf {
         self.dir.join(number.to_string())
     }
 
     /// All runs, oldest first.
-    pub fn all(&self) -> Vec<RunStatus> {
+    pub(super) fn all(&self) -> Vec<RunStatus> {
         self.runs.lock().values().filter(|run| run.started > 0).cloned().collect()
     }
 
-    pub fn get(&self, number: u64) -> CodedResult<RunStatus> {
+    pub(super) fn get(&self, number: u64) -> CodedResult<RunStatus> {
         self.load_again(number).map_err(|run| run.error())?;
         self.runs.lock().get(&number).filter(|run| run.started > 0).cloned().ok_or_else(|| no_such_run(number))
     }
@@ -229,7 +229,7 @@ impl Ledger {
     }
 
     /// Loads the runs that have become readable, and returns the others.
-    pub fn unreadable(&self) -> CodedResult<Vec<Unreadable>> {
+    pub(super) fn unreadable(&self) -> CodedResult<Vec<Unreadable>> {
         let all = numbers(&self.dir).context("cannot list the runs")?;
         Ok(all.into_iter().filter_map(|number| self.load_again(number).err()).collect())
     }
@@ -241,18 +241,18 @@ impl Ledger {
     }
 
     /// Gives a run its number, and stores it.
-    pub fn add(&self, mut run: RunStatus, is_durable: bool) -> CodedResult<RunStatus> {
+    pub(super) fn add(&self, mut run: RunStatus, is_durable: bool) -> CodedResult<RunStatus> {
         run.started = now_sec();
         self.add_unlisted(run, is_durable)
     }
 
     /// Returns a run that has no time of its start. Such a run is in no list.
-    pub fn get_unlisted(&self, number: u64) -> Option<RunStatus> {
+    pub(super) fn get_unlisted(&self, number: u64) -> Option<RunStatus> {
         self.runs.lock().get(&number).filter(|run| run.started == 0).cloned()
     }
 
     /// The number of a sender's unlisted runs that have had no session.
-    pub fn count_unused(&self, lineage: &[String]) -> usize {
+    pub(super) fn count_unused(&self, lineage: &[String]) -> usize {
         self.runs
             .lock()
             .values()
@@ -261,12 +261,12 @@ impl Ledger {
     }
 
     /// Whether a run, listed or not, has yet to expire.
-    pub fn is_kept(&self, number: u64) -> bool {
+    pub(super) fn is_kept(&self, number: u64) -> bool {
         self.is_unreadable(number) || self.runs.lock().get(&number).is_some_and(|run| run.state != RunState::Expired)
     }
 
     /// Gives a run its number, and stores it without setting the time of its start.
-    pub fn add_unlisted(&self, mut run: RunStatus, is_durable: bool) -> CodedResult<RunStatus> {
+    pub(super) fn add_unlisted(&self, mut run: RunStatus, is_durable: bool) -> CodedResult<RunStatus> {
         let mut runs = self.runs.lock();
         run.number = runs.keys().last().map_or(1, |last| last + 1);
         while self.home(run.number).exists() {
@@ -283,7 +283,7 @@ impl Ledger {
         Ok(run)
     }
 
-    pub fn change(&self, number: u64, is_durable: bool, change: impl FnOnce(&mut RunStatus)) -> CodedResult<()> {
+    pub(super) fn change(&self, number: u64, is_durable: bool, change: impl FnOnce(&mut RunStatus)) -> CodedResult<()> {
         let mut runs = self.runs.lock();
         let Some(run) = runs.get_mut(&number) else { return Ok(()) };
         change(run);
@@ -291,7 +291,7 @@ impl Ledger {
     }
 
     /// Forgets a run that has not started after all.
-    pub fn remove(&self, number: u64) {
+    pub(super) fn remove(&self, number: u64) {
         let mut runs = self.runs.lock();
         runs.remove(&number);
         // Under the lock, or the run would look unreadable for a moment.
@@ -301,7 +301,7 @@ impl Ledger {
     }
 
     /// Removes the files of a run that cannot be read. Its number stays in use.
-    pub fn give_up(&self, number: u64) -> CodedResult<()> {
+    pub(super) fn give_up(&self, number: u64) -> CodedResult<()> {
         let run = expired(number);
         write_json(&self.home(number).join(STATUS), &run, true)?;
         self.runs.lock().insert(number, run);
@@ -310,7 +310,7 @@ impl Ledger {
     }
 
     /// Removes the saved versions of a finished run.
-    pub fn expire(&self, number: u64) {
+    pub(super) fn expire(&self, number: u64) {
         let mut freed = 0;
         let expired = self.change(number, true, |run| {
             run.state = RunState::Expired;
@@ -326,7 +326,7 @@ impl Ledger {
     }
 
     /// Removes the runs whose time is up. The last one keeps its status, so that no number is used twice.
-    pub fn remove_expired(&self) {
+    pub(super) fn remove_expired(&self) {
         let Some(_unread) = self.reading.try_lock() else { return };
         let _no_eviction = self.pinned.lock();
         let now = now_sec();
@@ -346,7 +346,7 @@ impl Ledger {
     }
 
     /// Sets the used space to that of the finished runs. No run may be saving versions.
-    pub fn recount(&self) {
+    pub(super) fn recount(&self) {
         self.used_bytes.store(self.runs.lock().values().map(|run| run.saved_bytes).sum(), Ordering::Relaxed);
         self.evict_superseded(0);
     }
@@ -372,7 +372,7 @@ impl Ledger {
         }
     }
 
-    pub fn space(&self) -> SavedSpace {
+    pub(super) fn space(&self) -> SavedSpace {
         let runs = self.runs.lock().values().filter(|run| run.saved_bytes > 0).count() as u64;
         SavedSpace {
             used_bytes: self.used_bytes.load(Ordering::Relaxed),
@@ -382,7 +382,7 @@ impl Ledger {
     }
 
     /// The most that one run should save for the sake of steps that nobody has asked for.
-    pub fn spare_bytes(&self) -> u64 {
+    pub(super) fn spare_bytes(&self) -> u64 {
         self.spare_disk_bytes().min(self.share_bytes())
     }
 
@@ -391,17 +391,17 @@ impl Ledger {
     }
 
     /// The part of the free disk space that steps may take.
-    pub fn spare_disk_bytes(&self) -> u64 {
+    pub(super) fn spare_disk_bytes(&self) -> u64 {
         free_bytes(&self.dir).unwrap_or(u64::MAX) / 4
     }
 
-    pub fn check_limit(&self) -> CodedResult<()> {
+    pub(super) fn check_limit(&self) -> CodedResult<()> {
         stored_limit(&self.dir)
             .map(drop)
             .context("saved versions have no limit until `nexus-fuse runs --expire-above` sets one")
     }
 
-    pub fn set_limit(&self, limit_bytes: u64) -> CodedResult<()> {
+    pub(super) fn set_limit(&self, limit_bytes: u64) -> CodedResult<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).context("cannot store the limit")?;
         write_json(&self.dir.join(LIMIT), &limit_bytes, true)?;
         self.limit_bytes.store(limit_bytes, Ordering::Relaxed);
@@ -410,7 +410,7 @@ impl Ledger {
     }
 
     /// Sets the reserve aside, as far as the disk has room to spare.
-    pub fn keep_reserve(&self) {
+    pub(super) fn keep_reserve(&self) {
         let path = self.dir.join(RESERVE);
         if !path.metadata().is_ok_and(|reserve| reserve.len() == RESERVE_BYTES)
             && let Some(free_bytes) = free_bytes(&self.dir)
@@ -422,7 +422,7 @@ impl Ledger {
     }
 
     /// Makes room for ending a run. The other half stays for its undo, since something may still be filling the disk.
-    pub fn halve_reserve_if_full(&self) {
+    pub(super) fn halve_reserve_if_full(&self) {
         if free_bytes(&self.dir).is_some_and(|free_bytes| free_bytes < RESERVE_BYTES / 2)
             && let Ok(file) = File::options().write(true).open(self.dir.join(RESERVE))
         {

@@ -19,14 +19,14 @@ use super::{Context, held, losses};
 use crate::snapshots::changes;
 
 /// Returns the run that a request about a part means.
-pub fn only_run(context: &Context<'_>, selector: &RunSelector, part: RunPart) -> CodedResult<RunStatus> {
+pub(super) fn only_run(context: &Context<'_>, selector: &RunSelector, part: RunPart) -> CodedResult<RunStatus> {
     let since = if let RunPart::Since(checkpoint) = part { checkpoint } else { 0 };
     let [run] = <[_; 1]>::try_from(usable(context, find(context, selector)?, since)?)
         .map_err(|_| error!(InvalidInput, "this works on one run at a time").hint("name it with --run"))?;
     Ok(run)
 }
 
-pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) -> CodedResult<Timeline> {
+pub(super) fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) -> CodedResult<Timeline> {
     let run = only_run(context, selector, RunPart::Since(0))?;
     let mut log = StepLog::read(&context.runs.ledger, &run)?;
     let last = log.last().step;
@@ -117,12 +117,12 @@ fn with_held(
     Ok(diffs)
 }
 
-pub fn run_before_note(context: &Context<'_>, selector: &RunSelector) -> Option<String> {
+pub(super) fn run_before_note(context: &Context<'_>, selector: &RunSelector) -> Option<String> {
     run_before(context, selector).map(|number| format!("`nexus-fuse timeline --run {number}` shows the run before"))
 }
 
 /// Names the undos that have brought back changes of a run which its own record lacks.
-pub fn repeats_note(context: &Context<'_>, run: &RunStatus) -> Option<String> {
+pub(super) fn repeats_note(context: &Context<'_>, run: &RunStatus) -> Option<String> {
     let mut repeats = with_repeats(context, vec![run.clone()], 0).into_iter().skip(1);
     let number = repeats.rfind(|repeat| repeat.state == RunState::Finished)?.number;
     Some(format!(
@@ -132,14 +132,14 @@ pub fn repeats_note(context: &Context<'_>, run: &RunStatus) -> Option<String> {
 }
 
 /// Whether an entry of the log is an undo that has not been taken back.
-pub fn is_in_effect(context: &Context<'_>, undo: &Undo) -> bool {
+pub(super) fn is_in_effect(context: &Context<'_>, undo: &Undo) -> bool {
     let is_taken_back =
         |number: &u64| context.runs.ledger.get(*number).is_ok_and(|undo| undo.state == RunState::Undone);
     !undo.record.is_redo && !undo.is_redone && !undo.own_numbers.iter().any(is_taken_back)
 }
 
 /// The steps from `first` on that have changed something, and have not been undone.
-pub fn steps_in_effect(context: &Context<'_>, run: &RunStatus, log: &StepLog, first: u32) -> Vec<u32> {
+pub(super) fn steps_in_effect(context: &Context<'_>, run: &RunStatus, log: &StepLog, first: u32) -> Vec<u32> {
     let last = log.last().step;
     let is_working = context.runs.activity(run.number).is_ok_and(|activity| activity.peek().summary.is_some());
     let has_changes = |step: &u32| log.summaries.contains_key(step) || *step == last && is_working;
@@ -147,7 +147,7 @@ pub fn steps_in_effect(context: &Context<'_>, run: &RunStatus, log: &StepLog, fi
 }
 
 /// Names some steps, which are in ascending order.
-pub fn name_steps(steps: &[u32]) -> String {
+pub(super) fn name_steps(steps: &[u32]) -> String {
     match steps {
         [only] => format!("step {only}"),
         [one, other] => format!("steps {one} and {other}"),
@@ -157,7 +157,7 @@ pub fn name_steps(steps: &[u32]) -> String {
 }
 
 /// Whether one undo has taken back all of a step.
-pub fn is_undone(context: &Context<'_>, run: &RunStatus, log: &StepLog, step: u32) -> bool {
+pub(super) fn is_undone(context: &Context<'_>, run: &RunStatus, log: &StepLog, step: u32) -> bool {
     let is_last = step == log.last().step;
     let summary = match context.runs.activity(run.number) {
         Ok(activity) if is_last => activity.peek().summary,
@@ -190,7 +190,7 @@ fn describe(context: &Context<'_>, run: &RunStatus, log: &StepLog, step: u32) ->
 }
 
 /// Sends what a part of a run has changed, and what it has held.
-pub fn send_diff(
+pub(super) fn send_diff(
     context: &Context<'_>,
     run: &RunStatus,
     part: RunPart,

@@ -374,7 +374,13 @@ pub(super) struct OwnChanges<'a> {
 }
 
 impl<'a> OwnChanges<'a> {
-    pub fn new(runs: &'a Runs, kind: RunKind, dir: &Path, branch: Option<&str>, command: String) -> OwnChanges<'a> {
+    pub(super) fn new(
+        runs: &'a Runs,
+        kind: RunKind,
+        dir: &Path,
+        branch: Option<&str>,
+        command: String,
+    ) -> OwnChanges<'a> {
         let status = RunStatus {
             kind,
             directory: RawPath(dir.to_owned()),
@@ -397,7 +403,7 @@ impl<'a> OwnChanges<'a> {
     }
 
     /// Returns their recorder and its directory.
-    pub fn begin(&self) -> nexus_kernel::Result<(Arc<Recorder>, PathBuf)> {
+    pub(super) fn begin(&self) -> nexus_kernel::Result<(Arc<Recorder>, PathBuf)> {
         let begin = || -> CodedResult<_> {
             let run = self.runs.ledger.add(self.status.clone(), true)?;
             let recorder = recorder(self.runs, &run)?;
@@ -408,7 +414,7 @@ impl<'a> OwnChanges<'a> {
     }
 
     /// Returns their number, if there were any. The runs in the same directory see them from now on.
-    pub fn finish(self) -> CodedResult<Option<u64>> {
+    pub(super) fn finish(self) -> CodedResult<Option<u64>> {
         let Some((number, recorder)) = self.begun.take() else { return Ok(None) };
         let open: Vec<_> =
             self.runs.active.lock().values().filter_map(|run| Some(run.tracked.as_ref()?.fs.clone())).collect();

@@ -218,7 +218,7 @@ pub(super) struct Touched {
 }
 
 impl Touched {
-    pub fn read(context: &Context<'_>, run: &RunStatus, extent: Extent<'_>) -> CodedResult<Touched> {
+    pub(super) fn read(context: &Context<'_>, run: &RunStatus, extent: Extent<'_>) -> CodedResult<Touched> {
         let principal = format!("agent:{}", run.agent);
         let mut touched = Touched::default();
         let mut own_events = BTreeSet::new();
@@ -250,11 +250,11 @@ impl Touched {
     }
 
     /// Leaves out what the run's agent has changed only afterwards.
-    pub fn paths_during(&self, run: &RunStatus) -> Vec<RawPath> {
+    pub(super) fn paths_during(&self, run: &RunStatus) -> Vec<RawPath> {
         self.paths_where(|times| run.ended_ns.is_none_or(|ended_ns| times.first_ns <= ended_ns))
     }
 
-    pub fn offline_paths(&self) -> Vec<RawPath> {
+    pub(super) fn offline_paths(&self) -> Vec<RawPath> {
         self.paths_where(|times| times.was_offline)
     }
 

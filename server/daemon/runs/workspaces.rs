@@ -66,7 +66,7 @@ pub(super) struct SessionOverlay {
 }
 
 impl WorkspaceClient<'_> {
-    pub fn answer(&self, step: HoldStep) -> CodedResult<HoldReport> {
+    pub(crate) fn answer(&self, step: HoldStep) -> CodedResult<HoldReport> {
         match step {
             HoldStep::Start => Ok(HoldReport { number: self.start()?, ..HoldReport::default() }),
             HoldStep::Notices(number) => {
@@ -135,7 +135,12 @@ impl WorkspaceClient<'_> {
     }
 
     /// Gives the view of a session its overlay.
-    pub fn with_overlay(&self, view: View, number: u64, files: SessionFiles<'_>) -> CodedResult<(View, SessionEnd)> {
+    pub(crate) fn with_overlay(
+        &self,
+        view: View,
+        number: u64,
+        files: SessionFiles<'_>,
+    ) -> CodedResult<(View, SessionEnd)> {
         let Runs { ledger, held, sessions, .. } = self.runs;
         let session = self.own(number)?.generation + 1;
         self.end_session(number)?;

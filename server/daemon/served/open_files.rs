@@ -13,21 +13,21 @@ use rustix::fs::OFlags;
 
 /// A file as stat(2) identifies it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct OpenFile {
+pub(crate) struct OpenFile {
     /// The major and minor device number.
     pub device: (u32, u32),
     pub inode: u64,
 }
 
 /// Returns the files that are known to be open, on any file system.
-pub fn all() -> HashSet<OpenFile> {
+pub(crate) fn all() -> HashSet<OpenFile> {
     let mut found: HashSet<_> = read(Path::new("/proc/locks")).lines().filter_map(parse_lock).collect();
     found.extend(of_descriptors(|_| true));
     found
 }
 
 /// Returns the files that are known to be open for writing, on any file system.
-pub fn for_writing() -> HashSet<OpenFile> {
+pub(super) fn for_writing() -> HashSet<OpenFile> {
     of_descriptors(|flags| flags.intersects(OFlags::WRONLY | OFlags::RDWR))
 }
 

@@ -29,7 +29,7 @@ const PATCH_PART_BYTES: usize = 256 << 10;
 const SAMPLED_PATHS: usize = 20;
 
 /// Fails if a request is a restore that the guard of a hook vetoes.
-pub fn check_guards(served: &Served, caller: &Caller, request: &SnapshotRequest) -> CodedResult<()> {
+pub(crate) fn check_guards(served: &Served, caller: &Caller, request: &SnapshotRequest) -> CodedResult<()> {
     let SnapshotRequest::Restore { snapshot, path } = request else { return Ok(()) };
     let (snapshot, path) = restored(served, snapshot, path.as_ref())?;
     Ok(served.volume.check_restore(caller, &snapshot, path.as_deref())?)
@@ -46,13 +46,13 @@ fn restored(
     Ok((snapshot, path))
 }
 
-pub fn restore(served: &Served, snapshot: &NameRef, path: Option<&PathArgument>) -> CodedResult<SnapshotReply> {
+pub(super) fn restore(served: &Served, snapshot: &NameRef, path: Option<&PathArgument>) -> CodedResult<SnapshotReply> {
     let (snapshot, path) = restored(served, snapshot, path)?;
     let report = served.volume.snapshots().restore(&snapshot, path.as_deref())?;
     Ok(SnapshotReply::Restored { undo: report.undo, changed: report.changed })
 }
 
-pub fn preview_restore(
+pub(super) fn preview_restore(
     served: &Served,
     snapshot: &NameRef,
     path: Option<&PathArgument>,
@@ -64,12 +64,12 @@ pub fn preview_restore(
     Ok(SnapshotReply::Restored { undo: None, changed: preview.changed })
 }
 
-pub fn sample(paths: Vec<PathBuf>) -> PathSample {
+pub(crate) fn sample(paths: Vec<PathBuf>) -> PathSample {
     PathSample { count: paths.len() as u64, paths: paths.into_iter().take(SAMPLED_PATHS).map(RawPath).collect() }
 }
 
 /// Describes what only a branch has, if there is anything. A branch that cannot be read must still be removable.
-pub fn unmerged(served: &Served, name: &str, excludes_file: Option<ExcludesFile>) -> Option<UnmergedStatus> {
+pub(super) fn unmerged(served: &Served, name: &str, excludes_file: Option<ExcludesFile>) -> Option<UnmergedStatus> {
     let branch = name.to_owned();
     let status =
         match served.volume.snapshots().unmerged_work(name, PathFilter { excludes_file, ..PathFilter::default() }) {
@@ -102,7 +102,12 @@ fn missing_changes(served: &Served, name: &str) -> Option<TypedNote> {
     Some(TypedNote::new(NoteKind::ClientSilent, format!("{name} may lack changes: its client does not answer")))
 }
 
-pub fn diff(served: &Served, from: &NameRef, to: Option<&NameRef>, selection: &PathSelection) -> CodedResult<Diff> {
+pub(crate) fn diff(
+    served: &Served,
+    from: &NameRef,
+    to: Option<&NameRef>,
+    selection: &PathSelection,
+) -> CodedResult<Diff> {
     let from = selector(served, from)?;
     let to = to.map(|to| selector(served, to)).transpose()?;
     let filter = filter(served, &[&from].into_iter().chain(&to).collect::<Vec<_>>(), selection)?;
@@ -114,7 +119,7 @@ pub fn diff(served: &Served, from: &NameRef, to: Option<&NameRef>, selection: &P
 }
 
 /// Streams a diff.
-pub fn send_diff(diff: &Diff, detail: DiffDetail, parts: &mut Parts<'_>) -> CodedResult<SnapshotReply> {
+pub(crate) fn send_diff(diff: &Diff, detail: DiffDetail, parts: &mut Parts<'_>) -> CodedResult<SnapshotReply> {
     if matches!(detail, DiffDetail::Patch | DiffDetail::BinaryPatch) {
         let mut out = patch_sender(parts);
         let omitted = match detail {
@@ -135,7 +140,7 @@ pub fn send_diff(diff: &Diff, detail: DiffDetail, parts: &mut Parts<'_>) -> Code
     Ok(SnapshotReply::Done)
 }
 
-pub fn side(side: MergeSide) -> Side {
+pub(crate) fn side(side: MergeSide) -> Side {
     if side == MergeSide::Ours { Side::Ours } else { Side::Theirs }
 }
 
@@ -156,7 +161,7 @@ impl MergeRights for ViewRights {
 }
 
 /// Merges the paths of `selection`, which replaces the filter of `options`.
-pub fn merge(
+pub(super) fn merge(
     served: &Served,
     name: &str,
     caller: &Caller,
@@ -205,7 +210,7 @@ fn resolve<'a>(
     paths.map(|path| relative(path, &tops, &first.name)).collect()
 }
 
-pub fn filter(served: &Served, names: &[&Selector], selection: &PathSelection) -> CodedResult<PathFilter> {
+pub(crate) fn filter(served: &Served, names: &[&Selector], selection: &PathSelection) -> CodedResult<PathFilter> {
     let mut paths = resolve(served, names, selection.paths.iter())?;
     if paths.iter().any(|path| path.as_os_str().is_empty()) {
         // The top directory covers the others.
@@ -220,7 +225,7 @@ pub fn filter(served: &Served, names: &[&Selector], selection: &PathSelection) -
 }
 
 /// Sends `items` as one list of a report.
-pub fn send<T>(
+pub(crate) fn send<T>(
     parts: &mut Parts<'_>,
     items: impl Iterator<Item = T>,
     list: fn(&mut ChangeReport) -> &mut Vec<T>,
@@ -241,7 +246,7 @@ fn send_notes(parts: &mut Parts<'_>, notes: &[String], known: &[TypedNote]) -> C
 }
 
 /// Returns a writer for the parts of a patch.
-pub fn patch_sender<'a>(parts: &'a mut Parts<'_>) -> impl Write + 'a {
+pub(crate) fn patch_sender<'a>(parts: &'a mut Parts<'_>) -> impl Write + 'a {
     BufWriter::with_capacity(PATCH_PART_BYTES, PatchSender(parts))
 }
 
@@ -260,7 +265,7 @@ impl Write for PatchSender<'_> {
     }
 }
 
-pub fn kind_name(kind: FileKind) -> &'static str {
+pub(crate) fn kind_name(kind: FileKind) -> &'static str {
     match kind {
         FileKind::Regular => "file",
         FileKind::Directory | FileKind::Mount => "directory",
@@ -269,7 +274,7 @@ pub fn kind_name(kind: FileKind) -> &'static str {
     }
 }
 
-pub fn changed_path(change: &PathChange, lines: Option<(u64, u64)>) -> ChangedPath {
+pub(crate) fn changed_path(change: &PathChange, lines: Option<(u64, u64)>) -> ChangedPath {
     ChangedPath {
         status: status_name(change.status).to_owned(),
         path: RawPath(change.path.clone()),
@@ -284,7 +289,7 @@ fn conflict_lines(ConflictLines { path, line, ours, theirs, .. }: ConflictLines)
     ConflictLinesStatus { path: RawPath(path), line, ours, theirs }
 }
 
-pub fn conflict_status(conflict: Conflict) -> ConflictStatus {
+pub(crate) fn conflict_status(conflict: Conflict) -> ConflictStatus {
     let kind = conflict_name(conflict.kind);
     ConflictStatus { path: RawPath(conflict.path), kind: kind.to_owned(), message: conflict.kind.to_string() }
 }

@@ -9,13 +9,13 @@ use nexus_errors::CodedResult;
 use super::places::Places;
 use crate::served::Served;
 
-pub fn copy(served: &Served, branch: &str, dry_run: bool) -> CodedResult<SnapshotReply> {
+pub(super) fn copy(served: &Served, branch: &str, dry_run: bool) -> CodedResult<SnapshotReply> {
     let report = served.volume.snapshots().merge_commits(branch, dry_run)?;
     Ok(SnapshotReply::Commits { refs: statuses(served, branch, report.refs), copied: report.copied })
 }
 
 /// Returns the commits that the parent lacks after a merge that has left out these paths.
-pub fn left_out(served: &Served, branch: &str, paths: &[PathBuf]) -> Vec<CommitStatus> {
+pub(super) fn left_out(served: &Served, branch: &str, paths: &[PathBuf]) -> Vec<CommitStatus> {
     if !paths.iter().any(|path| path.ends_with(".git")) {
         return Vec::new();
     }

@@ -19,22 +19,22 @@ const DEFAULT_MAX_BRANCHES: usize = 64;
 
 /// Tells what a caller's user has made from what an earlier user of that name has left.
 #[derive(Clone, Copy)]
-pub struct Tenure {
+pub(crate) struct Tenure {
     since_ns: i64,
 }
 
 impl Tenure {
-    pub fn of(volume: &Volume, caller: &Caller) -> CodedResult<Tenure> {
+    pub(crate) fn of(volume: &Volume, caller: &Caller) -> CodedResult<Tenure> {
         Ok(Tenure { since_ns: volume.service_manager().user_since_ns(caller)? })
     }
 
-    pub fn includes(self, created: Timestamp) -> bool {
+    pub(crate) fn includes(self, created: Timestamp) -> bool {
         created.sec.saturating_mul(1_000_000_000).saturating_add(created.nsec.into()) >= self.since_ns
     }
 }
 
 /// Fails if a request about the caller's own snapshots names one of an earlier user of that name.
-pub fn check_not_inherited(volume: &Volume, caller: &Caller, request: &SnapshotRequest) -> CodedResult<()> {
+pub(crate) fn check_not_inherited(volume: &Volume, caller: &Caller, request: &SnapshotRequest) -> CodedResult<()> {
     let names = match request {
         SnapshotRequest::Diff { from, to, .. } => Vec::from_iter([from].into_iter().chain(to)),
         SnapshotRequest::Restore { snapshot, .. } | SnapshotRequest::PreviewRestore { snapshot, .. } => vec![snapshot],
@@ -51,7 +51,12 @@ pub fn check_not_inherited(volume: &Volume, caller: &Caller, request: &SnapshotR
 }
 
 /// Fails if a request would add a snapshot beyond the limits.
-pub fn check_limits(volume: &Volume, caller: &Caller, principal: &str, request: &SnapshotRequest) -> CodedResult<()> {
+pub(crate) fn check_limits(
+    volume: &Volume,
+    caller: &Caller,
+    principal: &str,
+    request: &SnapshotRequest,
+) -> CodedResult<()> {
     let all = || volume.snapshots().list(false).map(Vec::into_iter);
     let own_count = || -> CodedResult<usize> {
         let tenure = Tenure::of(volume, caller)?;
@@ -83,7 +88,7 @@ pub fn check_limits(volume: &Volume, caller: &Caller, principal: &str, request: 
 }
 
 /// Fails if the volume has so many snapshots of a kind that only operators may cause more. `causes` leave such snapshots.
-pub fn check_count(volume: &Volume, kind: SnapshotKind, causes: &str) -> CodedResult<()> {
+pub(crate) fn check_count(volume: &Volume, kind: SnapshotKind, causes: &str) -> CodedResult<()> {
     match volume.snapshots().list(false)?.iter().filter(|one| one.kind == kind).count() < MAX_OF_ALL_PRINCIPALS {
         true => Ok(()),
         false => Err(error!(LimitExceeded, "the volume has {MAX_OF_ALL_PRINCIPALS} snapshots of {causes}")
@@ -92,7 +97,7 @@ pub fn check_count(volume: &Volume, kind: SnapshotKind, causes: &str) -> CodedRe
 }
 
 /// Records the caller as the creator of a new branch. Fails if its user and that user's agents then have too many.
-pub fn claim_branch(volume: &Volume, caller: &Caller, name: &str, limit: Option<usize>) -> CodedResult<()> {
+pub(super) fn claim_branch(volume: &Volume, caller: &Caller, name: &str, limit: Option<usize>) -> CodedResult<()> {
     let manager = volume.snapshots();
     if caller.principal.is_none() {
         return Ok(());
@@ -103,7 +108,7 @@ pub fn claim_branch(volume: &Volume, caller: &Caller, name: &str, limit: Option<
 }
 
 /// Fails if the user at the end of `lineage` would have too many branches with `further` ones. Expired ones do not count.
-pub fn check_branch_count(
+pub(super) fn check_branch_count(
     volume: &Volume,
     caller: &Caller,
     lineage: &[String],
@@ -130,7 +135,7 @@ pub fn check_branch_count(
 }
 
 /// Fails if a new agent would inherit the snapshots of a removed one, and with them files that its owner may not read.
-pub fn check_name_is_free(volume: &Volume, agent: &str) -> CodedResult<()> {
+pub(crate) fn check_name_is_free(volume: &Volume, agent: &str) -> CodedResult<()> {
     match has_snapshots(volume, agent)? {
         true => Err(error!(AlreadyExists, "an agent {agent:?} still has snapshots").hint("choose another name")),
         false => Ok(()),
@@ -138,7 +143,7 @@ pub fn check_name_is_free(volume: &Volume, agent: &str) -> CodedResult<()> {
 }
 
 /// Whether any snapshot belongs to the agent of this name, which may have been removed.
-pub fn has_snapshots(volume: &Volume, agent: &str) -> CodedResult<bool> {
+pub(crate) fn has_snapshots(volume: &Volume, agent: &str) -> CodedResult<bool> {
     let prefix = prefix(&format!("agent:{agent}"));
     Ok(volume.snapshots().list(false)?.iter().any(|one| one.name.starts_with(&prefix)))
 }

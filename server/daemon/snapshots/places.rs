@@ -15,7 +15,7 @@ use crate::mountinfo::Entry;
 use crate::served::Served;
 
 /// Where the daemon's mounts show zones and branches, for the duration of one request.
-pub struct Places<'a> {
+pub(crate) struct Places<'a> {
     served: &'a Served,
     /// The mounted branches.
     pub branches: BTreeMap<String, Entry>,
@@ -26,19 +26,19 @@ pub struct Places<'a> {
 }
 
 impl<'a> Places<'a> {
-    pub fn new(served: &'a Served) -> Places<'a> {
+    pub(crate) fn new(served: &'a Served) -> Places<'a> {
         Places { served, branches: served.history.branches(), zones: BTreeMap::new(), branch_ids: None }
     }
 
     /// The notes about a branch. One that is gone has none.
-    pub fn notes(&mut self, branch: &str) -> BranchNotes {
+    pub(super) fn notes(&mut self, branch: &str) -> BranchNotes {
         let manager = self.served.volume.snapshots();
         let ids = self.branch_ids.get_or_insert_with(|| manager.branch_ids().into_iter().flatten().collect());
         ids.get(branch).map(|id| manager.notes().branch_notes(*id)).unwrap_or_default()
     }
 
     /// The absolute paths of a directory, oldest mount first. The directory need not exist any more.
-    pub fn paths(&mut self, place: &Place) -> Vec<PathBuf> {
+    pub(crate) fn paths(&mut self, place: &Place) -> Vec<PathBuf> {
         let below = |root: &PathBuf| root.iter().chain(&place.path).collect();
         match (&place.branch, place.zone) {
             (Some(_), _) if self.served.paths_from_root => Vec::new(),
@@ -68,7 +68,7 @@ impl<'a> Places<'a> {
         all
     }
 
-    pub fn describe(&mut self, place: &Place) -> DirectoryStatus {
+    pub(crate) fn describe(&mut self, place: &Place) -> DirectoryStatus {
         let unmounted = || Path::new(".").iter().chain(&place.path).collect();
         DirectoryStatus {
             directory: RawPath(self.paths(place).into_iter().next().unwrap_or_else(unmounted)),
@@ -79,7 +79,7 @@ impl<'a> Places<'a> {
 
     /// The absolute paths at which the top of the snapshot or branch `name`, or the directory that it was made of, can
     /// be seen.
-    pub fn tops(&mut self, name: &Selector) -> CodedResult<Vec<PathBuf>> {
+    pub(super) fn tops(&mut self, name: &Selector) -> CodedResult<Vec<PathBuf>> {
         let manager = self.served.volume.snapshots();
         let branches = manager.branches()?;
         if let Some(branch) = branches.iter().find(|branch| branch.name == name.name && name.dir.is_none()) {
@@ -98,7 +98,7 @@ impl<'a> Places<'a> {
 }
 
 /// The directory that the command line has found on one of the daemon's mounts, or that the daemon has found by path.
-pub fn directory(served: &Served, dir: &FileRef) -> CodedResult<FileId> {
+pub(crate) fn directory(served: &Served, dir: &FileRef) -> CodedResult<FileId> {
     let found = if dir.is_by_path() { Some(FileId(dir.inode)) } else { served.file_on(dir.device, dir.inode) };
     let path = printable(&dir.path.0);
     match found {
@@ -114,14 +114,14 @@ pub fn directory(served: &Served, dir: &FileRef) -> CodedResult<FileId> {
 }
 
 /// The library's form of a name.
-pub fn selector(served: &Served, name: &NameRef) -> CodedResult<Selector> {
+pub(super) fn selector(served: &Served, name: &NameRef) -> CodedResult<Selector> {
     let dir = name.dir.as_ref().map(|dir| directory(served, dir)).transpose()?;
     Ok(Selector { name: name.name.clone(), dir })
 }
 
 /// A path relative to the top of a snapshot or branch, which is visible at `tops`. The path counts from the user's
 /// current directory if that leads to one of them, and otherwise from the top.
-pub fn relative(path: &PathArgument, tops: &[PathBuf], name: &str) -> CodedResult<PathBuf> {
+pub(crate) fn relative(path: &PathArgument, tops: &[PathBuf], name: &str) -> CodedResult<PathBuf> {
     let inside = tops.iter().filter_map(|top| path.absolute.as_ref()?.0.strip_prefix(top).ok());
     if let Some(rest) = inside.min_by_key(|rest| rest.components().count()) {
         return Ok(rest.to_owned());

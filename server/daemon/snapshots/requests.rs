@@ -27,7 +27,7 @@ use crate::served::Served;
 const SPACE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The sender of a request.
-pub struct Requester<'a> {
+pub(crate) struct Requester<'a> {
     pub caller: &'a Caller,
     /// Limits what lists show. An admin has none.
     pub may_read: Option<&'a dyn Fn(FileId) -> bool>,
@@ -36,7 +36,7 @@ pub struct Requester<'a> {
 }
 
 /// Executes a request. A long result goes to `parts`.
-pub fn handle(
+pub(crate) fn handle(
     served: &Served,
     request: SnapshotRequest,
     requester: &Requester<'_>,
@@ -187,7 +187,7 @@ pub fn handle(
 }
 
 /// Sets how much a branch may grow. Opening it recalls the delegation, whose holder has been told how much room there is.
-pub fn limit_branch(served: &Served, name: &str, bytes: u64) -> CodedResult<()> {
+pub(crate) fn limit_branch(served: &Served, name: &str, bytes: u64) -> CodedResult<()> {
     if is_temporary_branch(name) {
         return Err(error!(InvalidInput, "the name {name} belongs to a job, hook or manifest"));
     }

@@ -10,10 +10,10 @@ use super::places::{Places, directory, selector};
 use crate::served::Served;
 
 /// Fails unless the caller has a right on a directory and on everything below it.
-pub type Require<'a> = dyn Fn(FileId, Action) -> CodedResult<()> + 'a;
+pub(crate) type Require<'a> = dyn Fn(FileId, Action) -> CodedResult<()> + 'a;
 
 /// Whose branches the caller may merge and remove.
-pub struct BranchRights<'a> {
+pub(crate) struct BranchRights<'a> {
     /// Whether it may do so with those of others, as far as its rights on their directories go.
     pub is_operator: bool,
     /// Whether the creator with this lineage was, at that time, the caller or one of its agents.
@@ -22,7 +22,7 @@ pub struct BranchRights<'a> {
 
 /// Fails unless the caller has the rights on all directories that a request is about. A snapshot or branch that is
 /// hidden from the caller gets the same error as one that does not exist.
-pub fn check_rights(
+pub(crate) fn check_rights(
     served: &Served,
     request: &SnapshotRequest,
     require: &Require<'_>,
@@ -93,7 +93,7 @@ pub fn check_rights(
 }
 
 /// The directory whose rights apply to a place. A deleted directory has none, and neither has one inside a branch.
-pub fn guarding_dir(place: &Place) -> Option<FileId> {
+pub(crate) fn guarding_dir(place: &Place) -> Option<FileId> {
     place.dir.filter(|_| place.branch.is_none())
 }
 

@@ -13,7 +13,7 @@ use nexus_kernel::{Clock, SystemClock};
 const MAX_READ_BYTES: usize = 64 << 10;
 
 /// Durably records an operation on a zone, before it is carried out. `data` is the data directory.
-pub fn record(data: &Path, what: &str) -> CodedResult<()> {
+pub(super) fn record(data: &Path, what: &str) -> CodedResult<()> {
     let dir = data.join("zones");
     let path = dir.join("audit.log");
     let what = printable(&what.replace('\n', " ")).to_string();
@@ -27,7 +27,7 @@ pub fn record(data: &Path, what: &str) -> CodedResult<()> {
 }
 
 /// Returns the newest lines of the audit log.
-pub fn read(data: &Path) -> CodedResult<String> {
+pub(super) fn read(data: &Path) -> CodedResult<String> {
     let path = data.join("zones").join("audit.log");
     let text = match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),

@@ -48,7 +48,7 @@ pub(super) struct Repair<'a> {
 
 impl Repair<'_> {
     /// Withheld files come first, because a member that takes another's state has to read its own side.
-    pub fn run(&self) -> CodedResult<Reply> {
+    pub(super) fn run(&self) -> CodedResult<Reply> {
         let mut report = RepairReport::default();
         self.allow_withheld(&mut report)?;
         self.accept_unconfirmed(&mut report)?;

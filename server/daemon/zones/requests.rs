@@ -30,7 +30,7 @@ fn default_ids() -> ZoneIds {
 
 impl Zones {
     /// Executes a request. `node` maps an inode number of the mount to a file id.
-    pub fn handle(&self, request: ZoneRequest, node: impl Fn(u64) -> FileId) -> CodedResult<Reply> {
+    pub(crate) fn handle(&self, request: ZoneRequest, node: impl Fn(u64) -> FileId) -> CodedResult<Reply> {
         if matches!(
             request,
             ZoneRequest::Share(_)

@@ -31,7 +31,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What a server serves, and how.
 #[derive(Clone)]
-pub struct Site {
+pub(crate) struct Site {
     /// They must never block.
     pub routes: Router,
     pub tls: Option<TlsAcceptor>,
@@ -40,13 +40,13 @@ pub struct Site {
 }
 
 /// A running server. Dropping it closes the port and all connections.
-pub struct HttpServer {
+pub(crate) struct HttpServer {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl HttpServer {
-    pub fn start(listener: TcpListener, site: Site) -> io::Result<HttpServer> {
+    pub(crate) fn start(listener: TcpListener, site: Site) -> io::Result<HttpServer> {
         listener.set_nonblocking(true)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
         let listener = {

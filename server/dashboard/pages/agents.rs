@@ -9,7 +9,7 @@ use super::{Query, feed};
 use crate::client::{Client, unexpected};
 use crate::html::{Tone, address, badge, button, card, cells, code, empty, heading, link, note, table, text, time};
 
-pub fn list(client: &Client, query: &Query) -> CodedResult<Html> {
+pub(super) fn list(client: &Client, query: &Query) -> CodedResult<Html> {
     let agents =
         match client.is_loaded("agents")?.then(|| client.services(Request::ListAgents { name: None })).transpose()? {
             Some(Response::Agents(agents)) => agents,
@@ -45,7 +45,7 @@ fn row(client: &Client, agent: &AgentInfo) -> [Html; 6] {
     ]
 }
 
-pub fn undo(client: &Client, query: &Query) -> CodedResult<Html> {
+pub(super) fn undo(client: &Client, query: &Query) -> CodedResult<Html> {
     let (name, plan) = (query.name.as_str(), client.undo(&query.name, query.last, true)?);
     let runs = count(plan.runs, "run");
     let question = format!(

@@ -14,7 +14,7 @@ const MAX_EVENTS: usize = 100;
 /// How far back from the log's end each attempt to fill the feed starts. The log can only be read forwards.
 const WINDOWS: [u64; 3] = [200, 2_000, 10_000];
 
-pub fn render(client: &Client, query: &Query, agents: &[AgentInfo]) -> CodedResult<Html> {
+pub(super) fn render(client: &Client, query: &Query, agents: &[AgentInfo]) -> CodedResult<Html> {
     if !client.is_loaded("event-log")? {
         let explanation = "The audit log is off. It starts with the first agent, or with this command.";
         return Ok(card("Activity", empty(explanation, Some("service load event-log"))));

@@ -15,7 +15,7 @@ const JOBS_PER_PAGE: usize = 50;
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
 const NO_JOBS: &str = "No jobs. A job runs a command on a branch, which is merged if the command succeeds.";
 
-pub fn list(client: &Client, query: &Query) -> CodedResult<Html> {
+pub(super) fn list(client: &Client, query: &Query) -> CodedResult<Html> {
     let request = JobRequest::List { state: None, before: query.before, limit: JOBS_PER_PAGE as u64 + 1 };
     let jobs = match ask(client, request)? {
         Some(JobResponse::Jobs(jobs)) => jobs,
@@ -35,7 +35,7 @@ pub fn list(client: &Client, query: &Query) -> CodedResult<Html> {
     })
 }
 
-pub fn job(client: &Client, query: &Query) -> CodedResult<Html> {
+pub(super) fn job(client: &Client, query: &Query) -> CodedResult<Html> {
     let Some(JobResponse::Job(job)) = ask(client, JobRequest::Show { id: query.job, wait_ms: 0 })? else {
         return Err(error!(NotFound, "there is no job {}", query.job));
     };

@@ -31,7 +31,7 @@ const SECTIONS: [(&str, &str, bool); 6] = [
 /// The arguments of all pages and actions. An empty text means none.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Query {
+pub(crate) struct Query {
     /// A snapshot, branch or agent.
     pub name: String,
     /// A snapshot's directory, since its name is unique only in its zone.
@@ -53,7 +53,7 @@ pub struct Query {
 }
 
 impl Query {
-    pub fn name_ref(&self) -> NameRef {
+    pub(crate) fn name_ref(&self) -> NameRef {
         NameRef { name: self.name.clone(), dir: (!self.dir.is_empty()).then(|| FileRef::by_path(Path::new(&self.dir))) }
     }
 }
@@ -61,7 +61,7 @@ impl Query {
 type Page = fn(&Client, &Query) -> CodedResult<Html>;
 
 /// Renders the parts of the document that the script replaces.
-pub fn render(client: &Client, name: &str, query: &Query) -> CodedResult<Html> {
+pub(crate) fn render(client: &Client, name: &str, query: &Query) -> CodedResult<Html> {
     // Previews do not refresh: they are expensive, and must not change while somebody reviews them.
     let (section, page, refresh_sec): (_, Page, Option<u32>) = match name {
         "home" => return render(client, if client.is_operator() { "overview" } else { "agents" }, query),

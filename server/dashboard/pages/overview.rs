@@ -15,7 +15,7 @@ const THROUGHPUT: [Series; 2] =
 const LATENCY: [Series; 2] = [("Mean", |point| point.mean_us), ("p99", |point| point.p99_us)];
 const REQUESTS: [Series; 1] = [("All", |point| Some(point.requests_per_sec))];
 
-pub fn page(client: &Client, _: &Query) -> CodedResult<Html> {
+pub(super) fn page(client: &Client, _: &Query) -> CodedResult<Html> {
     let (status, points) = (client.status()?, client.history.points());
     let total = status.space.total_bytes;
     let used = total.saturating_sub(status.space.available_bytes);

@@ -19,7 +19,7 @@ use crate::patch;
 /// How many steps on each side of the chosen one are listed above its diff.
 const NEIGHBOURS: u32 = 3;
 
-pub fn list(client: &Client, _: &Query) -> CodedResult<Html> {
+pub(super) fn list(client: &Client, _: &Query) -> CodedResult<Html> {
     let mut runs = client.call(calls::list_runs())?;
     runs.retain(|run| run.kind == RunKind::Run);
     let rows = table(["Run", "Started", "State", "Agent", "Directory", "Changes"], runs.iter().rev().map(run_row));
@@ -44,7 +44,7 @@ fn run_row(run: &RunStatus) -> [Html; 6] {
     cells![name, time(run.started), state, text(&run.agent), code(&run.directory.0), changes]
 }
 
-pub fn timeline(client: &Client, query: &Query) -> CodedResult<Html> {
+pub(super) fn timeline(client: &Client, query: &Query) -> CodedResult<Html> {
     let selector = RunSelector::Number(query.run);
     let run = client.call(calls::find_runs(selector.clone()))?.pop().ok_or_else(unexpected)?;
     let timeline = client.call(calls::timeline(selector, None))?;

@@ -16,7 +16,7 @@ use crate::patch;
 const NO_BRANCHES: &str = "No branches. A branch is a writable copy of a directory, to merge or discard later.";
 const NO_SNAPSHOTS: &str = "No snapshots. A snapshot keeps a directory as it is now, so that you can restore it.";
 
-pub fn list(client: &Client, _: &Query) -> CodedResult<Html> {
+pub(super) fn list(client: &Client, _: &Query) -> CodedResult<Html> {
     let prefix = if client.is_operator() { String::new() } else { own_snapshots::prefix(client.principal()) };
     let create = format!("snapshot create DIR {prefix}NAME");
     let snapshots = snapshots(client, prefix)?;
@@ -32,7 +32,7 @@ pub fn list(client: &Client, _: &Query) -> CodedResult<Html> {
     })
 }
 
-pub fn snapshot(client: &Client, query: &Query) -> CodedResult<Html> {
+pub(super) fn snapshot(client: &Client, query: &Query) -> CodedResult<Html> {
     let (name, all) = (query.name.as_str(), snapshots(client, query.name.clone())?);
     let found = all.iter().find(|one| one.name == name && (query.dir.is_empty() || live_path(&one.of) == query.dir));
     let found = found.ok_or_else(|| error!(NotFound, "there is no snapshot named {name}"))?;
@@ -52,7 +52,7 @@ pub fn snapshot(client: &Client, query: &Query) -> CodedResult<Html> {
     })
 }
 
-pub fn branch(client: &Client, query: &Query) -> CodedResult<Html> {
+pub(super) fn branch(client: &Client, query: &Query) -> CodedResult<Html> {
     let (name, all) = (query.name.as_str(), branches(client)?);
     let found =
         all.iter().find(|one| one.name == name).ok_or_else(|| error!(NotFound, "there is no branch named {name}"))?;
@@ -144,7 +144,7 @@ fn branch_row(branch: &BranchStatus) -> [Html; 4] {
     cells![name, parent(branch), if branch.mounted { "mounted" } else { "not mounted" }, time(branch.created)]
 }
 
-pub fn change_row(change: &ChangedPath) -> [Html; 2] {
+pub(super) fn change_row(change: &ChangedPath) -> [Html; 2] {
     let tone = match change.status.as_str() {
         "added" => Tone::Good,
         "deleted" => Tone::Bad,

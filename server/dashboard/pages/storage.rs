@@ -13,7 +13,7 @@ const NO_STORES: &str = "All content is on the local disk. Add a store to keep s
 const NO_ZONES: &str = "No zones to show. Share a directory to replicate it to other machines.";
 const NO_QUOTAS: &str = "No quotas to show. Set one to stop a directory from filling the disk.";
 
-pub fn page(client: &Client, _: &Query) -> CodedResult<Html> {
+pub(super) fn page(client: &Client, _: &Query) -> CodedResult<Html> {
     let status = client.status()?;
     let conditions = status.health.conditions.iter().filter(|found| found.store.is_some() || found.zone.is_some());
     Ok(html! {

@@ -226,12 +226,12 @@ pub(super) const TOOLS: &[Tool] = &[
 ];
 
 /// The tools, as the protocol lists them.
-pub fn describe(read_only: bool) -> Value {
+pub(crate) fn describe(read_only: bool) -> Value {
     TOOLS.iter().filter(|tool| !(read_only && tool.makes_changes())).map(Tool::describe).collect()
 }
 
 impl Tool {
-    pub fn makes_changes(&self) -> bool {
+    pub(super) fn makes_changes(&self) -> bool {
         self.effect != Effect::Reads
     }
 

@@ -17,14 +17,14 @@ use self::call::Call;
 use crate::scope::Scope;
 use crate::workspace::Workspace;
 
-pub use call::{Answer, MAX_RESULT_BYTES};
-pub use catalog::describe;
+pub(crate) use call::{Answer, MAX_RESULT_BYTES};
+pub(crate) use catalog::describe;
 
 /// The most text in one result, once it is escaped for JSON.
 const MAX_ESCAPED_BYTES: usize = 4 << 20;
 
 /// Runs a tool within `scope`.
-pub fn call(workspace: &Workspace, scope: &Scope, name: &str, arguments: Value) -> CodedResult<Answer> {
+pub(crate) fn call(workspace: &Workspace, scope: &Scope, name: &str, arguments: Value) -> CodedResult<Answer> {
     let tool = catalog::TOOLS
         .iter()
         .find(|tool| tool.name == name)
@@ -42,7 +42,7 @@ pub fn call(workspace: &Workspace, scope: &Scope, name: &str, arguments: Value) 
 }
 
 /// The `CallToolResult` of the protocol.
-pub fn result(outcome: CodedResult<Answer>) -> Value {
+pub(crate) fn result(outcome: CodedResult<Answer>) -> Value {
     match outcome {
         Ok(Answer::Media(block)) => json!({ "content": [block], "structuredContent": { "content": [block] } }),
         Ok(Answer::Text(text)) => {

@@ -17,7 +17,8 @@ pub use address::{DEFAULT_PORT, HostPort, listen_address, peer_address};
 pub use duration::{duration, duration_with_unit, seconds, whole_seconds};
 pub use nexus_kernel::util::text::decode;
 pub use number::count;
-pub use path::{DataPath, data_path, group_id, path, path_from, user_id};
+pub(crate) use path::data_path;
+pub use path::{DataPath, group_id, path, path_from, user_id};
 pub use size::{rate, size};
 pub use url::{endpoint, region, store_url, url_text};
 
@@ -35,7 +36,7 @@ pub fn clean(text: &str) -> &str {
 }
 
 /// Whitespace, a byte order mark, or a zero-width character.
-pub fn is_blank(c: char) -> bool {
+pub(super) fn is_blank(c: char) -> bool {
     c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}'..='\u{200f}' | '\u{2060}')
 }
 
@@ -45,7 +46,7 @@ pub fn keyword(text: &str) -> String {
 }
 
 /// Whether the text is one of the words that switch a limit or a feature off.
-pub fn is_none(text: &str) -> bool {
+pub(super) fn is_none(text: &str) -> bool {
     matches!(keyword(text).as_str(), "none" | "off" | "no" | "false" | "disabled")
 }
 

@@ -15,7 +15,7 @@ pub(super) struct Decimal {
 impl Decimal {
     /// Splits the number off the start of `text`, and returns it with the rest. `expected` is the error for
     /// text that does not start with a number.
-    pub fn split<'a>(text: &'a str, expected: &'static str) -> Result<(Decimal, &'a str), &'static str> {
+    pub(super) fn split<'a>(text: &'a str, expected: &'static str) -> Result<(Decimal, &'a str), &'static str> {
         if text.starts_with(['-', '−']) {
             return Err("it cannot be negative");
         }
@@ -39,12 +39,12 @@ impl Decimal {
     }
 
     /// Whether it has no fractional part.
-    pub fn is_whole(self) -> bool {
+    pub(super) fn is_whole(self) -> bool {
         self.digits.is_multiple_of(self.divisor)
     }
 
     /// The product with `unit`, rounded down.
-    pub fn times(self, unit: u128) -> Result<u128, &'static str> {
+    pub(super) fn times(self, unit: u128) -> Result<u128, &'static str> {
         Ok(self.digits.checked_mul(unit).ok_or(TOO_LARGE)? / self.divisor)
     }
 }

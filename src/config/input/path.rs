@@ -49,7 +49,7 @@ pub fn path_from(typed: &Path, base: Option<&Path>) -> Result<PathBuf, String> {
 ///
 /// 0.1.0 (de83ad5) took the text literally and always started at the current directory. A volume that it
 /// created there is still opened, with a warning, so that an empty one never takes its place.
-pub fn data_path(typed: &Path, base: Option<&Path>, environment: &Environment) -> Result<DataPath, String> {
+pub(crate) fn data_path(typed: &Path, base: Option<&Path>, environment: &Environment) -> Result<DataPath, String> {
     let cleaned = if typed.is_absolute() && cleaned(typed) != typed && typed.is_dir() { typed } else { cleaned(typed) };
     if cleaned.as_os_str().is_empty() {
         return Err("the path of the data directory is empty".to_owned());

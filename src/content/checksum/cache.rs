@@ -14,7 +14,7 @@ const MAX_BLOBS: usize = 256;
 const MAX_BYTES: usize = 2 << 20;
 
 /// A small LRU cache.
-pub struct ChecksumCache(Mutex<State>);
+pub(crate) struct ChecksumCache(Mutex<State>);
 
 struct State {
     sums: LruCache<BlobId, Arc<FrameChecksums>>,
@@ -30,7 +30,11 @@ impl Default for ChecksumCache {
 
 impl ChecksumCache {
     /// Returns a blob's checksums, calling `read` on a miss.
-    pub fn get(&self, blob: BlobId, read: impl FnOnce() -> Result<FrameChecksums>) -> Result<Arc<FrameChecksums>> {
+    pub(super) fn get(
+        &self,
+        blob: BlobId,
+        read: impl FnOnce() -> Result<FrameChecksums>,
+    ) -> Result<Arc<FrameChecksums>> {
         let removals = {
             let mut state = self.0.lock();
             if let Some(sums) = state.sums.get(&blob) {
@@ -53,7 +57,7 @@ impl ChecksumCache {
     }
 
     /// Invalidates a blob's entry after its checksums were replaced or deleted.
-    pub fn remove(&self, blob: BlobId) {
+    pub(super) fn remove(&self, blob: BlobId) {
         let mut state = self.0.lock();
         state.removals += 1;
         state.sums.remove(&blob);

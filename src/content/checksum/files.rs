@@ -21,7 +21,7 @@ pub struct Nesting {
     pub prepare: Box<dyn Fn() -> Result<()> + Send + Sync>,
 }
 
-pub struct ChecksumFiles {
+pub(crate) struct ChecksumFiles {
     disk: Arc<dyn Disk>,
     layout: Layout,
     nesting: OnceLock<Nesting>,
@@ -31,18 +31,18 @@ pub struct ChecksumFiles {
 }
 
 impl ChecksumFiles {
-    pub fn open(disk: Arc<dyn Disk>, layout: Layout) -> Result<ChecksumFiles> {
+    pub(super) fn open(disk: Arc<dyn Disk>, layout: Layout) -> Result<ChecksumFiles> {
         let is_nested = has_nested(&*disk, &layout)?;
         let flat_files = AtomicUsize::new(if is_nested { 0 } else { list_in(&*disk, &layout.sums)?.len() });
         Ok(ChecksumFiles { disk, layout, nesting: OnceLock::new(), is_nested: AtomicBool::new(is_nested), flat_files })
     }
 
-    pub fn allow_nesting(&self, nesting: Nesting) {
+    pub(super) fn allow_nesting(&self, nesting: Nesting) {
         self.nesting.get_or_init(|| nesting);
     }
 
     /// Opens a blob's checksum file.
-    pub fn open_file(&self, blob: BlobId) -> Result<Arc<dyn DiskFile>> {
+    pub(super) fn open_file(&self, blob: BlobId) -> Result<Arc<dyn DiskFile>> {
         match self.disk.open(&self.layout.sum(blob)) {
             Err(Error::NotFound) if self.is_nested() => self.disk.open(&self.layout.nested_sum(blob)),
             opened => opened,
@@ -50,7 +50,7 @@ impl ChecksumFiles {
     }
 
     /// Returns the path at which a blob's checksum file is to be written. Its directory exists.
-    pub fn path_for(&self, blob: BlobId) -> Result<PathBuf> {
+    pub(super) fn path_for(&self, blob: BlobId) -> Result<PathBuf> {
         let flat = self.layout.sum(blob);
         match self.disk.open(&flat) {
             Err(Error::NotFound) => {}
@@ -69,7 +69,7 @@ impl ChecksumFiles {
     }
 
     /// Deletes a blob's checksum file, if it has one.
-    pub fn remove(&self, blob: BlobId) -> Result<()> {
+    pub(super) fn remove(&self, blob: BlobId) -> Result<()> {
         match self.disk.remove(&self.layout.sum(blob)) {
             Ok(()) => {
                 let _ = self.flat_files.try_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(1));
@@ -85,7 +85,7 @@ impl ChecksumFiles {
     }
 
     /// Lists the blobs that have a checksum file.
-    pub fn list(&self) -> Result<Vec<BlobId>> {
+    pub(crate) fn list(&self) -> Result<Vec<BlobId>> {
         list(&*self.disk, &self.layout)
     }
 
@@ -95,7 +95,7 @@ impl ChecksumFiles {
 }
 
 /// Lists the blobs that have a checksum file in a content store that need not be open.
-pub fn list(disk: &dyn Disk, layout: &Layout) -> Result<Vec<BlobId>> {
+pub(crate) fn list(disk: &dyn Disk, layout: &Layout) -> Result<Vec<BlobId>> {
     let mut blobs = list_in(disk, &layout.sums)?;
     if has_nested(disk, layout)? {
         for last_byte in 0..=u8::MAX {

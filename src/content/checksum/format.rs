@@ -26,7 +26,7 @@ use nexus_kernel::util::verified_read::{RangeChecksum, split_at_frames};
 use nexus_kernel::{BlobId, Error, Result};
 
 /// The largest frame size.
-pub const MAX_FRAME_BYTES: u64 = 1 << MAX_FRAME_LOG2;
+pub(crate) const MAX_FRAME_BYTES: u64 = 1 << MAX_FRAME_LOG2;
 pub(crate) const MAX_FRAME_LOG2: u8 = 16;
 pub(crate) const MIN_FRAME_LOG2: u8 = 12;
 const MAGIC: &[u8; 8] = b"NXSSUMS\0";
@@ -50,7 +50,7 @@ pub struct FrameChecksums {
 
 impl FrameChecksums {
     /// Checksums the first `len` bytes of a file, for a store that is read in blocks of `grain` bytes.
-    pub fn from_file(id: BlobId, file: &dyn DiskFile, len: u64, grain: u64) -> Result<FrameChecksums> {
+    pub(crate) fn from_file(id: BlobId, file: &dyn DiskFile, len: u64, grain: u64) -> Result<FrameChecksums> {
         let frame_log2 = frame_log2(grain);
         let mut frames = Vec::new();
         for range in split_at_frames(0..len, READ_BYTES) {
@@ -68,12 +68,12 @@ impl FrameChecksums {
     }
 
     /// Wraps frame checksums that the caller has computed.
-    pub fn from_frames(id: BlobId, len: u64, grain: u64, frames: Vec<u32>) -> FrameChecksums {
+    pub(super) fn from_frames(id: BlobId, len: u64, grain: u64, frames: Vec<u32>) -> FrameChecksums {
         FrameChecksums { id, len, frame_log2: frame_log2(grain), frames }
     }
 
     /// The frame size.
-    pub fn frame_bytes(&self) -> u64 {
+    pub(crate) fn frame_bytes(&self) -> u64 {
         1 << self.frame_log2
     }
 
@@ -89,7 +89,7 @@ impl FrameChecksums {
     }
 
     /// Memory used by this value.
-    pub fn memory_bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         size_of::<FrameChecksums>() + self.frames.capacity() * size_of::<u32>()
     }
 
@@ -112,7 +112,7 @@ impl FrameChecksums {
     }
 
     /// The checksums of the frames that overlap a range.
-    pub fn overlapping(&self, range: &Range<u64>) -> Vec<RangeChecksum> {
+    pub(crate) fn overlapping(&self, range: &Range<u64>) -> Vec<RangeChecksum> {
         if range.is_empty() || range.start >= self.len {
             return Vec::new();
         }
@@ -230,7 +230,7 @@ impl StreamVerifier {
     }
 
     /// Verifies the next chunk, and returns the damaged frames that end in it. Data beyond the blob counts as damaged.
-    pub fn damaged_frames(&mut self, mut data: &[u8]) -> Vec<Range<u64>> {
+    pub(crate) fn damaged_frames(&mut self, mut data: &[u8]) -> Vec<Range<u64>> {
         let mut damaged = Vec::new();
         while !data.is_empty() {
             if self.at == self.sums.len {

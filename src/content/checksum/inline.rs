@@ -26,7 +26,7 @@ const MERGE_INTERVAL: usize = 2048;
 const MAX_UNLOGGED: usize = 1 << 17;
 
 /// The checksums of one segment.
-pub struct InlineChecksums {
+pub(crate) struct InlineChecksums {
     state: Mutex<State>,
     /// `None` if the volume is only inspected, and once the segment is gone. Locked before `state`.
     log: Mutex<Option<ChecksumLog>>,
@@ -46,25 +46,25 @@ struct State {
 }
 
 /// What is to be written to the log once the data that it describes is durable.
-pub struct LogUpdate {
+pub(crate) struct LogUpdate {
     checksums: Vec<RangeChecksum>,
     replaces: bool,
 }
 
 impl InlineChecksums {
     /// For a new segment of a store that is read in blocks of `grain` bytes.
-    pub fn new(grain: u64, log: ChecksumLog) -> InlineChecksums {
+    pub(crate) fn new(grain: u64, log: ChecksumLog) -> InlineChecksums {
         let state = State { is_loaded: true, ..State::new(frame_log2(grain)) };
         InlineChecksums { state: Mutex::new(state), log: Mutex::new(Some(log)) }
     }
 
     /// For a segment that a previous process left. It has no checksums before [`InlineChecksums::load`].
-    pub fn inherited() -> InlineChecksums {
+    pub(crate) fn inherited() -> InlineChecksums {
         InlineChecksums { state: Mutex::new(State::new(MAX_FRAME_LOG2)), log: Mutex::new(None) }
     }
 
     /// Loads the log of an inherited segment whose file has `file_len` bytes, unless that has been done.
-    pub fn load(&self, disk: &dyn Disk, log: &ChecksumLog, grain: u64, file_len: u64) -> Result<()> {
+    pub(crate) fn load(&self, disk: &dyn Disk, log: &ChecksumLog, grain: u64, file_len: u64) -> Result<()> {
         let mut state = self.state.lock();
         if state.is_loaded {
             return Ok(());
@@ -81,17 +81,17 @@ impl InlineChecksums {
     }
 
     /// Writes to `log` from now on.
-    pub fn attach_log(&self, log: ChecksumLog) {
+    pub(crate) fn attach_log(&self, log: ChecksumLog) {
         *self.log.lock() = Some(log);
     }
 
     /// Stops writing to the log, so that it can be deleted.
-    pub fn detach_log(&self) {
+    pub(crate) fn detach_log(&self) {
         *self.log.lock() = None;
     }
 
     /// Records the checksums of `data`, which has been written at `at`, and returns the checksum of all of it.
-    pub fn note(&self, at: u64, data: &[u8]) -> u32 {
+    pub(crate) fn note(&self, at: u64, data: &[u8]) -> u32 {
         let frame_log2 = self.state.lock().frame_log2;
         let checksums: SmallVec<RangeChecksum, 16> = checksum_frames(at, data, 1 << frame_log2).collect();
         self.add(&checksums);
@@ -99,7 +99,7 @@ impl InlineChecksums {
     }
 
     /// Checksums those parts of `data`, which belongs at `at`, that have no checksum yet.
-    pub fn missing_for(&self, at: u64, data: &[u8]) -> Vec<RangeChecksum> {
+    pub(crate) fn missing_for(&self, at: u64, data: &[u8]) -> Vec<RangeChecksum> {
         let frame_bytes = self.state.lock().frame_bytes();
         let mut checksums = Vec::new();
         for gap in self.uncovered(at..at.saturating_add(data.len() as u64)) {
@@ -109,7 +109,7 @@ impl InlineChecksums {
     }
 
     /// Records checksums of data that is known to be what was written.
-    pub fn add(&self, checksums: &[RangeChecksum]) {
+    pub(crate) fn add(&self, checksums: &[RangeChecksum]) {
         let mut state = self.state.lock();
         for checksum in checksums {
             if state.insert(*checksum) && !state.is_log_stale {
@@ -122,7 +122,7 @@ impl InlineChecksums {
     }
 
     /// Drops the checksums that overlap a range which nothing refers to. Returns whether there were any.
-    pub fn forget(&self, range: Range<u64>) -> bool {
+    pub(crate) fn forget(&self, range: Range<u64>) -> bool {
         let mut state = self.state.lock();
         let found = state.overlapping(&range);
         for checksum in &found {
@@ -139,12 +139,12 @@ impl InlineChecksums {
     }
 
     /// The checksums that overlap a range, in order.
-    pub fn overlapping(&self, range: &Range<u64>) -> Vec<RangeChecksum> {
+    pub(crate) fn overlapping(&self, range: &Range<u64>) -> Vec<RangeChecksum> {
         self.state.lock().overlapping(range)
     }
 
     /// The parts of a range that have no checksum, in order.
-    pub fn uncovered(&self, range: Range<u64>) -> Vec<Range<u64>> {
+    pub(crate) fn uncovered(&self, range: Range<u64>) -> Vec<Range<u64>> {
         let mut gaps = Vec::new();
         let mut at = range.start;
         for checksum in self.overlapping(&range) {
@@ -160,7 +160,7 @@ impl InlineChecksums {
     }
 
     /// The checksums of the blob that the first `len` bytes of `file` become. Only bytes without a checksum are read.
-    pub fn to_frames(&self, blob: BlobId, file: &dyn DiskFile, len: u64) -> Result<FrameChecksums> {
+    pub(crate) fn to_frames(&self, blob: BlobId, file: &dyn DiskFile, len: u64) -> Result<FrameChecksums> {
         let frame_log2 = self.state.lock().frame_log2;
         let mut frames = Vec::new();
         let mut gap = Vec::new();
@@ -185,12 +185,12 @@ impl InlineChecksums {
     }
 
     /// Merges what can be merged, to save memory while the segment waits to be sealed.
-    pub fn shrink(&self) {
+    pub(crate) fn shrink(&self) {
         self.state.lock().merge_parts(usize::MAX);
     }
 
     /// Returns what the log lacks. Call this before the segment is synced, and [`InlineChecksums::write_log`] after.
-    pub fn take_unlogged(&self) -> LogUpdate {
+    pub(crate) fn take_unlogged(&self) -> LogUpdate {
         let mut state = self.state.lock();
         let replaces = std::mem::take(&mut state.is_log_stale);
         let checksums = if replaces { state.overlapping(&(0..u64::MAX)) } else { std::mem::take(&mut state.unlogged) };
@@ -198,7 +198,7 @@ impl InlineChecksums {
     }
 
     /// Updates the log. A failure does not affect the data, so the next sync just tries again.
-    pub fn write_log(&self, disk: &dyn Disk, update: &LogUpdate) {
+    pub(crate) fn write_log(&self, disk: &dyn Disk, update: &LogUpdate) {
         if update.checksums.is_empty() && !update.replaces {
             return;
         }
@@ -215,7 +215,7 @@ impl InlineChecksums {
     }
 
     /// Whether the log may have entries that were dropped, or lack some.
-    pub fn is_log_stale(&self) -> bool {
+    pub(crate) fn is_log_stale(&self) -> bool {
         self.state.lock().is_log_stale
     }
 }

@@ -24,14 +24,14 @@ const ENTRY_BYTES: usize = 20;
 const READ_BYTES: u64 = 4096 * ENTRY_BYTES as u64;
 
 /// The checksum log of one segment. Its file is created with the first entry.
-pub struct ChecksumLog {
+pub(crate) struct ChecksumLog {
     pub blob: BlobId,
     pub path: PathBuf,
 }
 
 impl ChecksumLog {
     /// Passes the valid entries to `visit`.
-    pub fn read(&self, disk: &dyn Disk, mut visit: impl FnMut(RangeChecksum)) -> Result<()> {
+    pub(super) fn read(&self, disk: &dyn Disk, mut visit: impl FnMut(RangeChecksum)) -> Result<()> {
         let file = match disk.open(&self.path) {
             Err(Error::NotFound) => return Ok(()),
             other => other?,
@@ -48,14 +48,14 @@ impl ChecksumLog {
     }
 
     /// Appends entries, overwriting a torn last one.
-    pub fn append(&self, disk: &dyn Disk, checksums: &[RangeChecksum]) -> Result<()> {
+    pub(super) fn append(&self, disk: &dyn Disk, checksums: &[RangeChecksum]) -> Result<()> {
         let file = self.open(disk)?;
         let len = file.len()?;
         file.write_at(&self.encode(checksums), len - len % ENTRY_BYTES as u64)
     }
 
     /// Replaces all entries. This is durable, so that an entry that was left out never returns.
-    pub fn replace(&self, disk: &dyn Disk, checksums: &[RangeChecksum]) -> Result<()> {
+    pub(super) fn replace(&self, disk: &dyn Disk, checksums: &[RangeChecksum]) -> Result<()> {
         let file = self.open(disk)?;
         let bytes = self.encode(checksums);
         file.write_at(&bytes, 0)?;

@@ -23,14 +23,14 @@ use format::{FrameChecksums, MAX_FRAME_BYTES};
 use inline::InlineChecksums;
 
 /// Read size when checksumming or verifying a whole remote blob, where each request has a cost.
-pub const REMOTE_READ_BYTES: u64 = 64 * MAX_FRAME_BYTES;
+pub(crate) const REMOTE_READ_BYTES: u64 = 64 * MAX_FRAME_BYTES;
 /// Maximum number of blobs whose checksums are rebuilt concurrently.
 const REBUILD_LOCKS: usize = 16;
 /// The largest checksum file that is accepted: that of an 8 GiB blob with 4 KiB frames.
 const MAX_CHECKSUM_FILE_BYTES: u64 = 8 << 20;
 
 /// Owns the checksum files and their cache.
-pub struct ChecksumStore {
+pub(crate) struct ChecksumStore {
     ctx: Arc<Context>,
     stores: Arc<StoreTable>,
     cache: ChecksumCache,
@@ -42,14 +42,14 @@ pub struct ChecksumStore {
 }
 
 impl ChecksumStore {
-    pub fn open(ctx: Arc<Context>, stores: Arc<StoreTable>) -> Result<ChecksumStore> {
+    pub(crate) fn open(ctx: Arc<Context>, stores: Arc<StoreTable>) -> Result<ChecksumStore> {
         let files = ChecksumFiles::open(ctx.disk.clone(), ctx.layout.clone())?;
         let cache = ChecksumCache::default();
         Ok(ChecksumStore { ctx, stores, cache, files, changed: Mutex::default(), rebuild_locks: Default::default() })
     }
 
     /// Returns the blobs whose checksum files were written or deleted since the last call. The first returns none.
-    pub fn take_changed(&self) -> BTreeSet<BlobId> {
+    fn take_changed(&self) -> BTreeSet<BlobId> {
         self.changed.lock().replace(BTreeSet::new()).unwrap_or_default()
     }
 
@@ -60,22 +60,22 @@ impl ChecksumStore {
     }
 
     /// A blob's checksums, through the cache.
-    pub fn get(&self, blob: BlobId) -> Result<Arc<FrameChecksums>> {
+    pub(crate) fn get(&self, blob: BlobId) -> Result<Arc<FrameChecksums>> {
         self.cache.get(blob, || self.load(blob))
     }
 
     /// A blob's checksums, through the cache and [`ChecksumStore::load_or_rebuild`].
-    pub fn get_or_rebuild(&self, blob: BlobId) -> Result<Arc<FrameChecksums>> {
+    pub(crate) fn get_or_rebuild(&self, blob: BlobId) -> Result<Arc<FrameChecksums>> {
         self.cache.get(blob, || self.load_or_rebuild(blob))
     }
 
     /// Whether the blob definitely has no checksum file.
-    pub fn is_missing(&self, blob: BlobId) -> bool {
+    pub(crate) fn is_missing(&self, blob: BlobId) -> bool {
         matches!(self.files.open_file(blob), Err(Error::NotFound))
     }
 
     /// Whether a blob that has no segment once reached its store. Its record can still be open then.
-    pub fn was_sealed(&self, blob: BlobId, recorded: BlobState) -> bool {
+    pub(crate) fn was_sealed(&self, blob: BlobId, recorded: BlobState) -> bool {
         // A backup waits for the default store, but may have no checksums.
         recorded == BlobState::Sealed
             || !self.is_missing(blob)
@@ -83,7 +83,7 @@ impl ChecksumStore {
     }
 
     /// Reads a blob's checksum file, bypassing the cache.
-    pub fn load(&self, blob: BlobId) -> Result<FrameChecksums> {
+    pub(crate) fn load(&self, blob: BlobId) -> Result<FrameChecksums> {
         let file = self.files.open_file(blob)?;
         let len = file.len()?;
         if len > MAX_CHECKSUM_FILE_BYTES {
@@ -95,7 +95,7 @@ impl ChecksumStore {
 
     /// Reads a blob's checksum file. If the volume was restored from a backup that lacked it, as those of releases
     /// before 0.3.0 do, it is rebuilt from the stored object.
-    pub fn load_or_rebuild(&self, blob: BlobId) -> Result<FrameChecksums> {
+    pub(crate) fn load_or_rebuild(&self, blob: BlobId) -> Result<FrameChecksums> {
         match self.load(blob) {
             Err(Error::NotFound) => {}
             other => return other,
@@ -138,7 +138,7 @@ impl ChecksumStore {
 
     /// Recomputes a blob's checksums from the stored object, which may differ from the local segment. Returns its
     /// length.
-    pub fn recompute(&self, blob: BlobId) -> Result<u64> {
+    pub(crate) fn recompute(&self, blob: BlobId) -> Result<u64> {
         let len = self.stores.sealed_len(blob)?;
         tracing::info!("reading blob {:016x} from its store to recompute its checksums", blob.0);
         self.compute_from_store(blob, len).map(|sums| sums.len)
@@ -146,7 +146,7 @@ impl ChecksumStore {
 
     /// Whether an inherited segment matches its checksum file, and so matches what was uploaded. `written` has the
     /// checksums of its writes, which also match if the segment has been damaged since.
-    pub fn matches_segment(&self, blob: BlobId, written: &InlineChecksums) -> bool {
+    pub(crate) fn matches_segment(&self, blob: BlobId, written: &InlineChecksums) -> bool {
         let compare = || -> Result<bool> {
             let (sums, file) = (self.load(blob)?, self.ctx.disk.open(&self.ctx.layout.segment(blob))?);
             Ok(file.len()? >= sums.len
@@ -158,7 +158,7 @@ impl ChecksumStore {
     }
 
     /// Writes a blob's checksum file and makes it durable.
-    pub fn write(&self, sums: &FrameChecksums) -> Result<()> {
+    pub(crate) fn write(&self, sums: &FrameChecksums) -> Result<()> {
         // An object from an earlier attempt is verified against the existing file.
         let is_unchanged = self.load(sums.id).is_ok_and(|existing| existing.encode() == sums.encode());
         let path = self.files.path_for(sums.id)?;
@@ -180,7 +180,7 @@ impl ChecksumStore {
     }
 
     /// Deletes a blob's checksum file.
-    pub fn remove(&self, blob: BlobId) -> Result<()> {
+    pub(crate) fn remove(&self, blob: BlobId) -> Result<()> {
         self.files.remove(blob)?;
         self.note_change(blob);
         self.ctx.remove_file(&self.ctx.layout.sum_new(blob))?;

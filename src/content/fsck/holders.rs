@@ -54,7 +54,7 @@ pub(super) struct References(BTreeMap<(BlobId, u64), i128>);
 
 impl References {
     /// Adds `count` references to a range.
-    pub fn add(&mut self, address: Extent, count: i128) {
+    pub(super) fn add(&mut self, address: Extent, count: i128) {
         let end = address.blob_offset.saturating_add(address.len);
         for (offset, change) in [(address.blob_offset, count), (end, -count)] {
             let sum = self.0.entry((address.blob, offset)).or_default();
@@ -66,7 +66,7 @@ impl References {
     }
 
     /// Returns the longest ranges that have one count other than zero, in order.
-    pub fn ranges(&self) -> impl Iterator<Item = (Extent, i128)> {
+    pub(super) fn ranges(&self) -> impl Iterator<Item = (Extent, i128)> {
         let mut count = 0;
         self.0.iter().zip(self.0.keys().skip(1)).filter_map(move |((&(blob, blob_offset), change), (_, end))| {
             count += change;

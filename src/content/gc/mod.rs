@@ -69,7 +69,7 @@ use unavailable::ZoneBackoff;
 pub use migrate::Migrated;
 pub use scrub::{Garbage, Scrubbed};
 pub use thread::ReclaimHandle;
-pub use unsealed::{SealObstacle, Unsealed};
+pub use unsealed::Unsealed;
 
 /// The results of one GC pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -96,7 +96,6 @@ pub struct Progress {
 
 /// What all collectors of a store have done since it was opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct GcTotals {
     /// Passes.
     pub passes: u64,

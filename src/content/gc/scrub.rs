@@ -7,6 +7,7 @@ use nexus_kernel::query::blob_log::blob_totals;
 use nexus_kernel::{BlobId, Result};
 
 use super::Reclaimer;
+#[cfg(test)]
 use crate::integrity::{Integrity, scrub_step};
 use crate::metadata::{known_blobs, known_blobs_exactly};
 
@@ -88,7 +89,8 @@ impl Reclaimer {
 
     /// Reads about `budget` bytes of the segments and blobs with ids above `after` and verifies their checksums. Call it
     /// again with [`Scrubbed::after`] until that is `None`.
-    pub fn scrub(&self, after: BlobId, budget: u64) -> Result<Scrubbed> {
+    #[cfg(test)]
+    pub(crate) fn scrub(&self, after: BlobId, budget: u64) -> Result<Scrubbed> {
         scrub_step(&[&Integrity::new(self.store.clone(), self.zones.clone())], after, budget)
     }
 }

@@ -20,7 +20,7 @@ pub(super) struct CompactionWriter {
 
 impl CompactionWriter {
     /// Creates a segment for `target` that holds at least `len` bytes.
-    pub fn new(store: &SegmentStore, target: StoreId, len: u64) -> Result<CompactionWriter> {
+    pub(super) fn new(store: &SegmentStore, target: StoreId, len: u64) -> Result<CompactionWriter> {
         store.ctx.check_writable()?;
         let limit = store.stores.get(target)?.streams.lock().sizes().shared;
         let segment = store.segments.create(target, limit.max(len), false)?;
@@ -29,12 +29,12 @@ impl CompactionWriter {
     }
 
     /// The id of the blob that it becomes.
-    pub fn blob(&self) -> BlobId {
+    pub(super) fn blob(&self) -> BlobId {
         self.segment.id()
     }
 
     /// Appends `data`. Returns `None` if it does not fit.
-    pub fn append(&mut self, store: &SegmentStore, data: &[u8]) -> Result<Option<BlobSlice>> {
+    pub(super) fn append(&mut self, store: &SegmentStore, data: &[u8]) -> Result<Option<BlobSlice>> {
         let (ctx, segment, len) = (&store.ctx, &self.segment, data.len() as u64);
         ctx.check_writable()?;
         store.space.budget.charge(len, SpaceClass::Gc)?;
@@ -49,7 +49,7 @@ impl CompactionWriter {
 
     /// Uploads the segment, after which the metadata may refer to it. If that never happens, the next start finds the
     /// blob unreferenced and deletes it.
-    pub fn upload(&self, store: &SegmentStore) -> Result<()> {
+    pub(super) fn upload(&self, store: &SegmentStore) -> Result<()> {
         self.segment.close();
         store.sealer.seal_closed(&self.segment).map(drop)
     }

@@ -22,7 +22,7 @@ pub const WHOLE_BLOB: Range<u64> = 0..u64::MAX;
 
 /// What is wrong with a range. The variants are stored by position.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Defect {
+pub(crate) enum Defect {
     /// It has failed its checksum.
     Corrupt,
     /// Its checksum was not made when it was written, and it has yet to be compared with a copy.
@@ -35,15 +35,15 @@ pub enum Defect {
 
 impl Defect {
     /// The defects of bytes that are present but wrong.
-    pub const WRONG: &[Defect] = &[Defect::Corrupt, Defect::Diverged];
+    pub(crate) const WRONG: &[Defect] = &[Defect::Corrupt, Defect::Diverged];
     /// The defects of bytes that cannot be served.
-    pub const DAMAGE: &[Defect] = &[Defect::Corrupt, Defect::Diverged, Defect::Missing];
+    pub(crate) const DAMAGE: &[Defect] = &[Defect::Corrupt, Defect::Diverged, Defect::Missing];
 }
 
 type Entries = BTreeMap<(BlobId, Defect), Ranges>;
 
 /// The persistent list of defects.
-pub struct DefectList {
+pub(crate) struct DefectList {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     /// Whether there are entries, so that reads of a healthy volume take no lock.
@@ -58,7 +58,7 @@ pub struct DefectList {
 
 impl DefectList {
     /// Loads the list. If that fails it starts empty, and is [incomplete](DefectList::is_incomplete).
-    pub fn open(disk: Arc<dyn Disk>, path: PathBuf) -> DefectList {
+    pub(crate) fn open(disk: Arc<dyn Disk>, path: PathBuf) -> DefectList {
         let mut read_error = None;
         let entries = match load(&*disk, &path) {
             Ok(entries) => entries,
@@ -81,24 +81,24 @@ impl DefectList {
     }
 
     /// Whether an earlier process may have known of further defects.
-    pub fn is_incomplete(&self) -> bool {
+    pub(crate) fn is_incomplete(&self) -> bool {
         self.is_incomplete
     }
 
     /// Why the file could not be read, until the user has deleted it. It is not replaced meanwhile.
-    pub fn read_error(&self) -> Option<String> {
+    pub(super) fn read_error(&self) -> Option<String> {
         let mut error = self.read_error.lock();
         error.take_if(|_| matches!(self.disk.open(&self.path), Err(Error::NotFound)));
         error.clone()
     }
 
     /// A counter that grows whenever damage is found or repaired.
-    pub fn events(&self) -> u64 {
+    pub(crate) fn events(&self) -> u64 {
         self.events.load(Ordering::Acquire)
     }
 
     /// Whether a range has one of these defects.
-    pub fn affects(&self, blob: BlobId, defects: &[Defect], range: &Range<u64>) -> bool {
+    pub(crate) fn affects(&self, blob: BlobId, defects: &[Defect], range: &Range<u64>) -> bool {
         if !self.any.load(Ordering::Acquire) {
             return false;
         }
@@ -107,18 +107,18 @@ impl DefectList {
     }
 
     /// The ranges of a blob that have one of these defects.
-    pub fn ranges(&self, blob: BlobId, defects: &[Defect]) -> Ranges {
+    pub(crate) fn ranges(&self, blob: BlobId, defects: &[Defect]) -> Ranges {
         let entries = self.entries.read();
         defects.iter().filter_map(|defect| entries.get(&(blob, *defect))).flat_map(Ranges::to_vec).collect()
     }
 
     /// The blobs that have a defect, in order.
-    pub fn blobs(&self, defect: Defect) -> Vec<BlobId> {
+    pub(crate) fn blobs(&self, defect: Defect) -> Vec<BlobId> {
         self.entries.read().keys().filter(|(_, other)| *other == defect).map(|(blob, _)| *blob).collect()
     }
 
     /// Records a defect of some ranges. Readers see it before it is durable.
-    pub fn add(&self, blob: BlobId, defect: Defect, ranges: &[Range<u64>]) {
+    pub(crate) fn add(&self, blob: BlobId, defect: Defect, ranges: &[Range<u64>]) {
         if !ranges.is_empty()
             && self.update(blob, defect, |set| ranges.iter().for_each(|range| set.insert(range.clone())))
         {
@@ -130,7 +130,7 @@ impl DefectList {
     }
 
     /// Records a defect of several blobs.
-    pub fn add_all(&self, defect: Defect, blobs: &[(BlobId, Vec<Range<u64>>)]) {
+    pub(crate) fn add_all(&self, defect: Defect, blobs: &[(BlobId, Vec<Range<u64>>)]) {
         let mut has_changed = false;
         for (blob, ranges) in blobs {
             has_changed |= self.update(*blob, defect, |set| ranges.iter().for_each(|range| set.insert(range.clone())));
@@ -141,12 +141,12 @@ impl DefectList {
     }
 
     /// Records that a blob is missing from `offset` on.
-    pub fn add_missing(&self, blob: BlobId, offset: u64) {
+    pub(crate) fn add_missing(&self, blob: BlobId, offset: u64) {
         self.update(blob, Defect::Missing, |set| set.insert(offset..u64::MAX));
     }
 
     /// Records that some ranges do not have a defect. Returns whether any had it.
-    pub fn remove(&self, blob: BlobId, defect: Defect, ranges: &[Range<u64>]) -> bool {
+    pub(crate) fn remove(&self, blob: BlobId, defect: Defect, ranges: &[Range<u64>]) -> bool {
         let has_changed = self.any.load(Ordering::Acquire)
             && self.update(blob, defect, |set| ranges.iter().for_each(|range| set.remove(range)));
         if has_changed {
@@ -156,7 +156,7 @@ impl DefectList {
     }
 
     /// Forgets a blob that has been deleted.
-    pub fn forget(&self, blob: BlobId) {
+    pub(crate) fn forget(&self, blob: BlobId) {
         for defect in [Defect::Corrupt, Defect::Unverified, Defect::Diverged, Defect::Missing] {
             self.remove(blob, defect, &[WHOLE_BLOB]);
         }
@@ -194,7 +194,7 @@ impl DefectList {
 }
 
 /// Says where a blob is damaged. `ranges` must be in order.
-pub fn describe_damage(blob: BlobId, ranges: &[Range<u64>]) -> String {
+pub(crate) fn describe_damage(blob: BlobId, ranges: &[Range<u64>]) -> String {
     let start = ranges.first().map_or(0, |range| range.start);
     let end = ranges.last().map_or(0, |range| range.end);
     format!("blob {:016x} is damaged between bytes {start} and {end}", blob.0)

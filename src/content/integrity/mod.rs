@@ -29,7 +29,8 @@ use crate::metadata::{BlobExtent, blob_extents, find_blob};
 use crate::zones::ZoneSet;
 use defects::Defect;
 
-pub use defects::{WHOLE_BLOB, describe_damage};
+pub use defects::WHOLE_BLOB;
+pub(crate) use defects::describe_damage;
 pub use scrub::{ScrubTarget, Scrubbable, StoredBlob, Verification, scrub_step, scrub_targets};
 
 /// Maximum number of a blob's extents that are listed.

@@ -11,11 +11,11 @@ const MAX_FILES: usize = 64;
 
 /// The fragmented range of each queued file.
 #[derive(Default)]
-pub struct FragmentedFiles(Mutex<BTreeMap<Ino, Range<u64>>>);
+pub(crate) struct FragmentedFiles(Mutex<BTreeMap<Ino, Range<u64>>>);
 
 impl FragmentedFiles {
     /// Queues a range of a file, merging it with any range already queued.
-    pub fn note(&self, ino: Ino, range: Range<u64>) {
+    pub(crate) fn note(&self, ino: Ino, range: Range<u64>) {
         let mut files = self.0.lock();
         let has_capacity = files.len() < MAX_FILES;
         match files.get_mut(&ino) {
@@ -26,7 +26,7 @@ impl FragmentedFiles {
     }
 
     /// Removes and returns one entry.
-    pub fn take(&self) -> Option<(Ino, Range<u64>)> {
+    pub(crate) fn take(&self) -> Option<(Ino, Range<u64>)> {
         self.0.lock().pop_first()
     }
 }

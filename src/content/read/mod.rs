@@ -29,7 +29,7 @@ const LOCAL_READ_BYTES: u64 = 16 * MAX_FRAME_BYTES;
 const DIRECT_READ_ALIGN: usize = 4096;
 
 /// Reads and verifies blobs, wherever they are.
-pub struct BlobReader {
+pub(crate) struct BlobReader {
     stores: Arc<StoreTable>,
     segments: Arc<SegmentTable>,
     checksums: Arc<ChecksumStore>,
@@ -38,7 +38,7 @@ pub struct BlobReader {
 }
 
 impl BlobReader {
-    pub fn new(
+    pub(crate) fn new(
         stores: Arc<StoreTable>,
         segments: Arc<SegmentTable>,
         checksums: Arc<ChecksumStore>,
@@ -48,12 +48,12 @@ impl BlobReader {
     }
 
     /// Sets whether [`BlobReader::read`] verifies everything.
-    pub fn set_verify_all(&self, verifies: bool) {
+    pub(crate) fn set_verify_all(&self, verifies: bool) {
         self.verifies_all.store(verifies, Ordering::Relaxed);
     }
 
     /// Fills `buf` from `offset` in a blob. A range that is known to be damaged is served only if it verifies again.
-    pub fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+    pub(crate) fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         let range = offset..offset.saturating_add(buf.len() as u64);
         let defects = &self.segments.defects;
         if self.verifies_all.load(Ordering::Relaxed)
@@ -67,7 +67,7 @@ impl BlobReader {
     }
 
     /// Fills `buf` without verifying a local file.
-    pub fn read_unverified(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+    pub(crate) fn read_unverified(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         self.segments.damaged.check(blob, offset, buf.len() as u64)?;
         match self.segments.local_file(blob) {
             Ok(file) => self.read_file(blob, &*file, offset, buf),
@@ -77,7 +77,7 @@ impl BlobReader {
     }
 
     /// Fills `buf`, and verifies it even if the blob is local.
-    pub fn read_verified(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+    pub(crate) fn read_verified(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         let range = offset..offset.saturating_add(buf.len() as u64);
         if self.segments.damaged.has(blob) {
             for part in self.without_checksums(blob, range.clone()) {
@@ -98,7 +98,7 @@ impl BlobReader {
 
     /// The parts of a range for which no checksum of a segment exists. Recovery can only tell that a whole write is
     /// damaged. Elsewhere, checksums tell which of its frames, and the others may be the only good copy.
-    pub fn without_checksums(&self, blob: BlobId, range: Range<u64>) -> Vec<Range<u64>> {
+    pub(crate) fn without_checksums(&self, blob: BlobId, range: Range<u64>) -> Vec<Range<u64>> {
         match self.segments.get(blob) {
             Some(segment) => segment.checksums().uncovered(range),
             None => vec![range],
@@ -106,7 +106,7 @@ impl BlobReader {
     }
 
     /// The checksums that overlap a range of a segment or sealed blob.
-    pub fn checksums_of(&self, blob: BlobId, range: &Range<u64>) -> Result<Vec<RangeChecksum>> {
+    pub(crate) fn checksums_of(&self, blob: BlobId, range: &Range<u64>) -> Result<Vec<RangeChecksum>> {
         match self.segments.get(blob) {
             Some(segment) => Ok(segment.checksums().overlapping(range)),
             None => Ok(self.sealed_checksums(blob, range.end)?.overlapping(range)),
@@ -138,31 +138,31 @@ impl BlobReader {
     }
 
     /// Whether reads of the blob go to a remote store or its cache.
-    pub fn is_remote(&self, blob: BlobId) -> bool {
+    pub(crate) fn is_remote(&self, blob: BlobId) -> bool {
         self.stores.is_remote(blob) && !self.segments.contains(blob)
     }
 
     /// Whether a range can be read without a request to a remote store.
-    pub fn is_cached(&self, blob: BlobId, range: Range<u64>) -> bool {
+    pub(crate) fn is_cached(&self, blob: BlobId, range: Range<u64>) -> bool {
         let len = range.end.saturating_sub(range.start);
         !self.is_remote(blob) || self.stores.of(blob).is_ok_and(|store| store.objects.cached(blob, range) >= len)
     }
 
     /// The bucket address and checksums of an uploaded blob.
-    pub fn locator(&self, blob: BlobId) -> Option<BlobLocator> {
+    pub(crate) fn locator(&self, blob: BlobId) -> Option<BlobLocator> {
         let address = self.stores.of(blob).ok()?.objects.address().filter(|_| self.is_remote(blob))?;
         let sums = self.checksums.load(blob).ok()?;
         Some(BlobLocator { address, len: sums.len, sums: sums.coarser(BlobLocator::CHUNK) })
     }
 
     /// Whether no trace of the blob remains on this node.
-    pub fn is_gone(&self, blob: BlobId) -> bool {
+    pub(crate) fn is_gone(&self, blob: BlobId) -> bool {
         // The order matters: a blob gets its checksum file before it stops being a segment.
         !self.segments.contains(blob) && self.checksums.is_missing(blob)
     }
 
     /// Records a local blob as missing if its file has been deleted. Reads do not notice while the file is open.
-    pub fn note_if_deleted(&self, blob: BlobId) {
+    pub(crate) fn note_if_deleted(&self, blob: BlobId) {
         let is_local = self.stores.of(blob).is_ok_and(|store| store.objects.local_path(blob).is_some());
         if is_local && matches!(self.segments.open_by_name(blob), Err(Error::NotFound)) && !self.is_gone(blob) {
             self.segments.defects.add_missing(blob, 0);
@@ -170,7 +170,7 @@ impl BlobReader {
     }
 
     /// The length of a blob, whether it is a segment or sealed.
-    pub fn blob_len(&self, blob: BlobId) -> Result<u64> {
+    pub(crate) fn blob_len(&self, blob: BlobId) -> Result<u64> {
         match self.segments.local_file(blob) {
             Ok(file) => Ok(file.len()?.max(self.overlay.end(blob))),
             Err(Error::NotFound) => self.stores.sealed_len(blob),
@@ -179,7 +179,7 @@ impl BlobReader {
     }
 
     /// The length of a sealed blob. For a remote blob, uses the local checksum file if possible to save a request.
-    pub fn len_as_sealed(&self, blob: BlobId) -> Result<u64> {
+    pub(crate) fn len_as_sealed(&self, blob: BlobId) -> Result<u64> {
         if self.stores.is_remote(blob)
             && let Ok(sums) = self.checksums.get(blob)
         {
@@ -190,7 +190,7 @@ impl BlobReader {
 
     /// Whether local state proves that a blob of at least `end` bytes is durable in a remote store: its checksums exist
     /// and its segment is gone, which happens only after a successful upload.
-    pub fn is_known_uploaded(&self, blob: BlobId, end: u64) -> bool {
+    pub(crate) fn is_known_uploaded(&self, blob: BlobId, end: u64) -> bool {
         self.stores.is_remote(blob)
             && !self.segments.contains(blob)
             && self.checksums.get(blob).is_ok_and(|sums| sums.len >= end)
@@ -251,7 +251,7 @@ impl BlobReader {
 
     /// Starts prefetching a range of a blob that has no local file. Returns false if the store cannot take the request
     /// now.
-    pub fn prefetch(&self, blob: BlobId, range: Range<u64>) -> bool {
+    pub(crate) fn prefetch(&self, blob: BlobId, range: Range<u64>) -> bool {
         let Ok(store) = self.stores.of(blob) else { return true };
         // The read itself will report the error.
         let Ok(sums) = self.checksums.get(blob) else { return true };
@@ -269,7 +269,7 @@ impl BlobReader {
     ///
     /// Damaged frames are no error. It fails with [`Error::NotFound`] if the blob does not exist, and with
     /// [`Error::Corrupt`] if it has the wrong length or its checksums are lost.
-    pub fn scrub(&self, blob: BlobId, range: Range<u64>) -> Result<u64> {
+    pub(crate) fn scrub(&self, blob: BlobId, range: Range<u64>) -> Result<u64> {
         let store = self.stores.of(blob)?;
         let segment = self.segments.get(blob);
         let file = match self.segments.open_by_name(blob) {
@@ -338,7 +338,7 @@ impl BlobReader {
     }
 
     /// Verifies the object that a store has under the id of a segment. Returns the length in the checksum file.
-    pub fn verify_upload(&self, blob: BlobId) -> Result<u64> {
+    pub(crate) fn verify_upload(&self, blob: BlobId) -> Result<u64> {
         let sums = self.checksums.load_or_rebuild(blob)?;
         let store = self.stores.of(blob)?;
         for range in split_at_frames(0..sums.len, REMOTE_READ_BYTES) {

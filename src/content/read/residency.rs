@@ -49,7 +49,7 @@ pub struct Cursor {
 }
 
 /// Inspects and controls the local copies of file data.
-pub struct ResidencyManager {
+pub(crate) struct ResidencyManager {
     ctx: Arc<Context>,
     stores: Arc<StoreTable>,
     segments: Arc<SegmentTable>,
@@ -57,7 +57,7 @@ pub struct ResidencyManager {
 }
 
 impl ResidencyManager {
-    pub fn new(
+    pub(crate) fn new(
         ctx: Arc<Context>,
         stores: Arc<StoreTable>,
         segments: Arc<SegmentTable>,
@@ -71,7 +71,7 @@ impl ResidencyManager {
     }
 
     /// See [`crate::SegmentStore::residency`].
-    pub fn residency(&self, zone: &dyn Zone, others: &mut dyn OthersContent, inos: &[Ino]) -> Result<Residency> {
+    pub(crate) fn residency(&self, zone: &dyn Zone, others: &mut dyn OthersContent, inos: &[Ino]) -> Result<Residency> {
         let mut found = Residency::default();
         for ino in inos {
             for extent in extents_from(zone, *ino, 0) {
@@ -97,7 +97,7 @@ impl ResidencyManager {
     }
 
     /// See [`crate::SegmentStore::warm`].
-    pub fn warm(
+    pub(crate) fn warm(
         &self,
         zone: &dyn Zone,
         others: &dyn OthersContent,
@@ -146,7 +146,7 @@ impl ResidencyManager {
     }
 
     /// See [`crate::SegmentStore::evict`].
-    pub fn evict(&self, blobs: impl Iterator<Item = BlobId>) -> Result<u64> {
+    pub(crate) fn evict(&self, blobs: impl Iterator<Item = BlobId>) -> Result<u64> {
         let mut bytes = 0;
         for blob in blobs {
             // The cache may have the only good copy.
@@ -160,7 +160,7 @@ impl ResidencyManager {
 }
 
 /// See [`crate::SegmentStore::blobs_of`].
-pub fn blobs_of(zone: &dyn Zone, inos: &[Ino]) -> Result<BTreeSet<BlobId>> {
+pub(crate) fn blobs_of(zone: &dyn Zone, inos: &[Ino]) -> Result<BTreeSet<BlobId>> {
     inos.iter().flat_map(|ino| extents_from(zone, *ino, 0)).map(|extent| Ok(extent?.0)).collect()
 }
 

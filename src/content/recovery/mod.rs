@@ -35,7 +35,7 @@ const LIST_BLOBS: usize = 1024;
 const OWN_IDS: u64 = 1 << 16;
 
 /// Runs startup recovery.
-pub struct Recovery {
+pub(crate) struct Recovery {
     ctx: Arc<Context>,
     stores: Arc<StoreTable>,
     segments: Arc<SegmentTable>,
@@ -49,7 +49,7 @@ pub struct Recovery {
 
 impl Recovery {
     #[allow(clippy::too_many_arguments, reason = "one argument per dependency")]
-    pub fn new(
+    pub(crate) fn new(
         ctx: Arc<Context>,
         stores: Arc<StoreTable>,
         segments: Arc<SegmentTable>,
@@ -73,7 +73,7 @@ impl Recovery {
     }
 
     /// See [`crate::SegmentStore::recover_zone_set`].
-    pub fn run(&self, set: &ZoneSet) -> Result<()> {
+    pub(crate) fn run(&self, set: &ZoneSet) -> Result<()> {
         let zones = &*set.all();
         let known = self.own_blobs(zones, set.holds_anything())?;
         if let Some((id, _)) = known.iter().find(|(id, blob)| blob.live > 0 && self.stores.of(**id).is_err()) {
@@ -154,7 +154,7 @@ impl Recovery {
     }
 
     /// See [`crate::SegmentStore::never_sent`].
-    pub fn never_sent(&self) -> Vec<BlobId> {
+    pub(crate) fn never_sent(&self) -> Vec<BlobId> {
         self.never_sent.lock().iter().copied().collect()
     }
 
@@ -176,7 +176,7 @@ impl Recovery {
     }
 
     /// Condemns the leftovers that no zone refers to. Call this once all zones are up to date.
-    pub fn resolve_leftovers(&self, set: &ZoneSet) -> Result<()> {
+    pub(crate) fn resolve_leftovers(&self, set: &ZoneSet) -> Result<()> {
         let known = self.own_blobs(&set.all(), true)?;
         self.deletions.resolve_leftovers(|id| !known.contains_key(&id) && !set.holds(id));
         Ok(())
@@ -193,7 +193,7 @@ impl Recovery {
     }
 
     /// Lists all segments and sealed blobs, with their lengths.
-    pub fn list_files(&self) -> Result<BTreeMap<BlobId, u64>> {
+    pub(crate) fn list_files(&self) -> Result<BTreeMap<BlobId, u64>> {
         let mut found = BTreeMap::new();
         for store in self.stores.all() {
             found.extend(list_sealed(&*store.objects)?);

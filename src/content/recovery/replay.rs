@@ -16,7 +16,7 @@ use crate::store_table::StoreTable;
 const VERIFY_BYTES: usize = 1 << 20;
 
 /// The content store's side of WAL replay.
-pub struct Replay {
+pub(crate) struct Replay {
     ctx: Arc<Context>,
     stores: Arc<StoreTable>,
     segments: Arc<SegmentTable>,
@@ -25,7 +25,7 @@ pub struct Replay {
 }
 
 impl Replay {
-    pub fn new(
+    pub(crate) fn new(
         ctx: Arc<Context>,
         stores: Arc<StoreTable>,
         segments: Arc<SegmentTable>,
@@ -36,7 +36,7 @@ impl Replay {
     }
 
     /// Whether a slice's data survived, so that the WAL record that refers to it may be applied.
-    pub fn verify(&self, piece: &BlobSlice) -> Result<bool> {
+    pub(crate) fn verify(&self, piece: &BlobSlice) -> Result<bool> {
         let is_lost = self.stores.of(piece.blob).is_ok_and(|store| store.shape.volatile);
         if is_lost && !self.segments.contains(piece.blob) {
             // A volatile store loses everything, which says nothing about this record or later ones.
@@ -82,7 +82,7 @@ impl Replay {
     }
 
     /// Applies data that was journaled in the WAL to the overlay, unless the segment already has it.
-    pub fn restore(&self, image: JournaledData<'_>) -> Result<()> {
+    pub(crate) fn restore(&self, image: JournaledData<'_>) -> Result<()> {
         // A segment's directory entry is durable before any of its data is journaled. So a missing segment was either
         // deleted, or sealed and already durable.
         let Some(segment) = self.segments.get(image.blob) else { return Ok(()) };
@@ -100,7 +100,7 @@ impl Replay {
     }
 
     /// Verifies data in an inherited segment that may not have reached the disk, and marks it as damaged on a mismatch.
-    pub fn verify_inherited(&self, piece: &BlobSlice) -> Result<()> {
+    pub(crate) fn verify_inherited(&self, piece: &BlobSlice) -> Result<()> {
         let is_inherited = self.segments.get(piece.blob).is_some_and(|segment| segment.is_inherited());
         if !is_inherited || self.verify(piece)? {
             return Ok(());
@@ -116,7 +116,7 @@ impl Replay {
     }
 
     /// See [`crate::SegmentStore::restore_damaged`].
-    pub fn restore_damaged(&self, piece: &BlobSlice, bytes: Option<&[u8]>) -> Result<()> {
+    pub(crate) fn restore_damaged(&self, piece: &BlobSlice, bytes: Option<&[u8]>) -> Result<()> {
         let Some(segment) = self.segments.get(piece.blob) else { return self.segments.damaged.forget(piece) };
         let range = piece.blob_offset..piece.blob_offset.saturating_add(piece.len);
         let checksums = segment.checksums();

@@ -19,7 +19,7 @@ const BYTES: usize = 32;
 const STEP: u64 = 1 << 8;
 
 /// The blob id allocator of one writer.
-pub struct BlobCounter {
+pub(crate) struct BlobCounter {
     disk: Arc<dyn Disk>,
     layout: Layout,
     writer: u32,
@@ -29,7 +29,7 @@ pub struct BlobCounter {
 
 impl BlobCounter {
     /// Reads the counter file. If there is none, counting starts at 1.
-    pub fn open(disk: Arc<dyn Disk>, layout: Layout, writer: u32) -> Result<BlobCounter> {
+    pub(super) fn open(disk: Arc<dyn Disk>, layout: Layout, writer: u32) -> Result<BlobCounter> {
         let path = layout.counter();
         let stored = match disk.open(&path) {
             Ok(file) => {
@@ -56,7 +56,7 @@ impl BlobCounter {
     }
 
     /// Advances the counter past an existing blob.
-    pub fn observe(&mut self, id: BlobId) {
+    pub(crate) fn observe(&mut self, id: BlobId) {
         let (writer, counter) = id.origin();
         if writer == self.writer {
             self.next = self.next.max(counter + 1);
@@ -65,7 +65,7 @@ impl BlobCounter {
 
     /// Advances the counter well past a blob found in a remote store. If another copy of the data directory uploaded
     /// it, the following ids may be in flight.
-    pub fn observe_remote(&mut self, id: BlobId) {
+    pub(crate) fn observe_remote(&mut self, id: BlobId) {
         let (writer, counter) = id.origin();
         if writer == self.writer {
             self.next = self.next.max(counter + STEP);
@@ -73,18 +73,18 @@ impl BlobCounter {
     }
 
     /// Durably skips the numbers below `first`.
-    pub fn skip_to(&mut self, first: u64) -> Result<()> {
+    pub(crate) fn skip_to(&mut self, first: u64) -> Result<()> {
         self.next = self.next.max(first);
         self.store(self.limit.max(self.next))
     }
 
     /// The next number to be allocated.
-    pub fn next(&self) -> u64 {
+    pub(crate) fn next(&self) -> u64 {
         self.next
     }
 
     /// Allocates a new id for a blob of `store`.
-    pub fn allocate(&mut self, store: StoreId) -> Result<BlobId> {
+    pub(super) fn allocate(&mut self, store: StoreId) -> Result<BlobId> {
         if self.next >= self.limit {
             let limit = self.next + STEP;
             if limit >= 1 << BlobId::COUNTER_BITS {
@@ -99,7 +99,7 @@ impl BlobCounter {
     }
 
     /// Writes the counter file of a new content store, so that its blobs are numbered from `first` on.
-    pub fn begin(disk: Arc<dyn Disk>, layout: Layout, writer: u32, first: u64) -> Result<()> {
+    pub(crate) fn begin(disk: Arc<dyn Disk>, layout: Layout, writer: u32, first: u64) -> Result<()> {
         disk.create_dir_all(&layout.segments)?;
         BlobCounter { disk, layout, writer, next: first, limit: first }.store(first)
     }

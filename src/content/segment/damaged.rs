@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::layout::{Layout, replace_file};
 
 /// The persistent list of damaged ranges.
-pub struct DamagedRanges {
+pub(crate) struct DamagedRanges {
     disk: Arc<dyn Disk>,
     layout: Layout,
     any: AtomicBool,
@@ -28,7 +28,7 @@ fn end(piece: &BlobSlice) -> u64 {
 
 impl DamagedRanges {
     /// Loads the list.
-    pub fn open(disk: Arc<dyn Disk>, layout: Layout) -> Result<DamagedRanges> {
+    pub(super) fn open(disk: Arc<dyn Disk>, layout: Layout) -> Result<DamagedRanges> {
         let pieces: Vec<BlobSlice> = match disk.open(&layout.damaged()) {
             Ok(file) => {
                 let bytes = file.read_new(usize::try_from(file.len()?).map_err(|_| Error::Invalid)?, 0)?;
@@ -54,7 +54,7 @@ impl DamagedRanges {
     }
 
     /// Fails with [`Error::Corrupt`] if the range overlaps a damaged one.
-    pub fn check(&self, blob: BlobId, offset: u64, len: u64) -> Result<()> {
+    pub(crate) fn check(&self, blob: BlobId, offset: u64, len: u64) -> Result<()> {
         let to = offset.saturating_add(len);
         let is_hit = |piece: &BlobSlice| piece.blob == blob && piece.blob_offset < to && end(piece) > offset;
         match self.any.load(Ordering::Acquire) && self.pieces.lock().iter().any(is_hit) {
@@ -66,22 +66,22 @@ impl DamagedRanges {
     }
 
     /// Whether any range of the blob is damaged.
-    pub fn has(&self, blob: BlobId) -> bool {
+    pub(crate) fn has(&self, blob: BlobId) -> bool {
         self.any.load(Ordering::Acquire) && self.pieces.lock().iter().any(|piece| piece.blob == blob)
     }
 
     /// All damaged ranges.
-    pub fn all(&self) -> Vec<BlobSlice> {
+    pub(crate) fn all(&self) -> Vec<BlobSlice> {
         if self.any.load(Ordering::Acquire) { self.pieces.lock().clone() } else { Vec::new() }
     }
 
     /// How often the list has changed.
-    pub fn changes(&self) -> u64 {
+    pub(crate) fn changes(&self) -> u64 {
         self.changes.load(Ordering::Acquire)
     }
 
     /// Marks a range as damaged. Readers see this immediately.
-    pub fn add(&self, piece: BlobSlice) -> Result<()> {
+    pub(crate) fn add(&self, piece: BlobSlice) -> Result<()> {
         self.change(|pieces| {
             if !pieces.contains(&piece) {
                 pieces.push(piece);
@@ -90,7 +90,7 @@ impl DamagedRanges {
     }
 
     /// Removes a range that has been restored or is no longer needed.
-    pub fn forget(&self, piece: &BlobSlice) -> Result<()> {
+    pub(crate) fn forget(&self, piece: &BlobSlice) -> Result<()> {
         self.change(|pieces| pieces.retain(|other| other != piece))
     }
 

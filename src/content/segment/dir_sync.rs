@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 /// Counts changes to the directory's entries. Creating a segment never waits for a sync.
 #[derive(Default)]
-pub struct DirSync {
+pub(crate) struct DirSync {
     /// Segments created, or removed after an upload.
     changes: AtomicU64,
     /// How many of the changes are durable; `None` before the first sync. Locked during a sync and during
@@ -17,13 +17,13 @@ pub struct DirSync {
 
 impl DirSync {
     /// Records that a segment was created.
-    pub fn changed(&self) {
+    pub(super) fn changed(&self) {
         self.changes.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Runs `change` to a directory entry, excluding syncs, so that any sync that starts after the change is visible
     /// covers it.
-    pub fn change<T>(&self, change: impl FnOnce() -> T) -> T {
+    pub(super) fn change<T>(&self, change: impl FnOnce() -> T) -> T {
         let _guard = self.durable.lock();
         let done = change();
         self.changed();
@@ -31,7 +31,7 @@ impl DirSync {
     }
 
     /// Makes all earlier changes durable, calling `sync` only if necessary.
-    pub fn sync(&self, sync: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub(super) fn sync(&self, sync: impl FnOnce() -> Result<()>) -> Result<()> {
         let mut durable = self.durable.lock();
         // Read the count before the sync, which may or may not cover later changes.
         let now = self.changes.load(Ordering::SeqCst);
@@ -43,7 +43,7 @@ impl DirSync {
     }
 
     /// Whether all changes are durable and no sync or change is in progress.
-    pub fn is_durable(&self) -> bool {
+    pub(super) fn is_durable(&self) -> bool {
         self.durable.try_lock().is_some_and(|durable| *durable == Some(self.changes.load(Ordering::SeqCst)))
     }
 }

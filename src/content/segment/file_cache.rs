@@ -8,7 +8,7 @@ use nexus_kernel::ports::disk::DiskFile;
 use parking_lot::Mutex;
 
 /// An LRU cache of open files.
-pub struct FileCache {
+pub(crate) struct FileCache {
     capacity: usize,
     /// Unbounded, because it would close the files that it evicts while it is locked, and closing a file can be slow.
     files: Mutex<LruCache<BlobId, Arc<dyn DiskFile>>>,
@@ -16,17 +16,17 @@ pub struct FileCache {
 
 impl FileCache {
     /// An empty cache for `capacity` files, at least one.
-    pub fn new(capacity: usize) -> FileCache {
+    pub(super) fn new(capacity: usize) -> FileCache {
         FileCache { capacity: capacity.max(1), files: Mutex::new(LruCache::new_unbounded()) }
     }
 
     /// Returns the cached file, if any.
-    pub fn get(&self, id: BlobId) -> Option<Arc<dyn DiskFile>> {
+    pub(super) fn get(&self, id: BlobId) -> Option<Arc<dyn DiskFile>> {
         self.files.lock().get(&id).cloned()
     }
 
     /// Caches a file, evicting the least recently used one if the cache is full.
-    pub fn insert(&self, id: BlobId, file: Arc<dyn DiskFile>) {
+    pub(super) fn insert(&self, id: BlobId, file: Arc<dyn DiskFile>) {
         let mut files = self.files.lock();
         let replaced = files.insert(id, file);
         let evicted = if files.len() > self.capacity { files.remove_lru() } else { None };
@@ -35,13 +35,14 @@ impl FileCache {
     }
 
     /// Evicts a blob's file.
-    pub fn remove(&self, id: BlobId) {
+    pub(super) fn remove(&self, id: BlobId) {
         let removed = self.files.lock().remove(&id);
         drop(removed);
     }
 
     /// The number of cached files.
-    pub fn len(&self) -> usize {
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
         self.files.lock().len()
     }
 }

@@ -11,7 +11,7 @@ const MAX_GAP_BYTES: u64 = 8 << 20;
 
 /// A free range that a write could use. [`Fill::take`] allocates it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Place {
+pub(crate) struct Place {
     /// Offset in the segment.
     pub at: u64,
     /// End of the range.
@@ -20,36 +20,36 @@ pub struct Place {
 
 /// The allocated ranges of a segment: everything below the tail, except the gaps.
 #[derive(Debug, Default)]
-pub struct Fill {
+pub(crate) struct Fill {
     tail: u64,
     gaps: SmallVec<(u64, u64), 4>,
 }
 
 impl Fill {
     /// A segment filled up to `tail`.
-    pub fn up_to(tail: u64) -> Fill {
+    pub(super) fn up_to(tail: u64) -> Fill {
         Fill { tail, gaps: SmallVec::new() }
     }
 
     /// The end of the last allocated range.
-    pub fn tail(&self) -> u64 {
+    pub(super) fn tail(&self) -> u64 {
         self.tail
     }
 
     /// Ranges below the tail that have not been allocated.
-    pub fn gaps(&self) -> &[(u64, u64)] {
+    pub(super) fn gaps(&self) -> &[(u64, u64)] {
         &self.gaps
     }
 
     /// The first free range after the tail that starts at a multiple of `align`.
-    pub fn at_end(&self, len: u64, align: u64, limit: u64) -> Option<Place> {
+    pub(super) fn at_end(&self, len: u64, align: u64, limit: u64) -> Option<Place> {
         let at = self.tail.checked_next_multiple_of(align)?;
         let end = at.checked_add(len)?;
         (end <= limit).then_some(Place { at, end })
     }
 
     /// The range at offset `at`, if it is at the tail, shortly after it, or inside a gap.
-    pub fn at_place(&self, at: u64, len: u64, limit: u64) -> Option<Place> {
+    pub(super) fn at_place(&self, at: u64, len: u64, limit: u64) -> Option<Place> {
         let end = at.checked_add(len)?;
         let free = if at >= self.tail {
             let open: u64 = self.gaps.iter().map(|(start, end)| end - start).sum();
@@ -61,7 +61,7 @@ impl Fill {
     }
 
     /// Allocates a range. No other may have been allocated since it was found.
-    pub fn take(&mut self, place: Place) {
+    pub(super) fn take(&mut self, place: Place) {
         if place.at >= self.tail {
             if place.at > self.tail {
                 self.gaps.push((self.tail, place.at));
@@ -79,7 +79,7 @@ impl Fill {
     }
 
     /// Removes and returns the gaps, so that later ranges start at or after the tail.
-    pub fn forget_gaps(&mut self) -> SmallVec<(u64, u64), 4> {
+    pub(super) fn forget_gaps(&mut self) -> SmallVec<(u64, u64), 4> {
         std::mem::take(&mut self.gaps)
     }
 }

@@ -34,7 +34,7 @@ const MIN_UNCACHED_BYTES: usize = 128 << 10;
 
 /// One segment file. Ranges are allocated under the write streams' lock; any number of threads then write the data
 /// without it.
-pub struct Segment {
+pub(crate) struct Segment {
     id: BlobId,
     path: PathBuf,
     limit: u64,
@@ -75,7 +75,7 @@ struct State {
 
 /// The properties of an open segment that GC uses to decide whether to close it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OpenSegment {
+pub(crate) struct OpenSegment {
     /// The id of the blob that it becomes.
     pub id: BlobId,
     /// Bytes allocated so far.
@@ -89,10 +89,10 @@ pub struct OpenSegment {
 }
 
 /// Keeps a segment from being sealed or dropped.
-pub struct Pin(Arc<Segment>);
+pub(crate) struct Pin(Arc<Segment>);
 
 /// A range of a segment allocated to one write.
-pub struct Reserved {
+pub(crate) struct Reserved {
     /// Offset in the segment.
     pub at: u64,
     pin: Pin,
@@ -100,25 +100,25 @@ pub struct Reserved {
 
 impl Segment {
     /// An empty segment backed by a newly created file.
-    pub fn new(id: BlobId, path: PathBuf, limit: u64, file: Arc<dyn DiskFile>, now_ms: u64) -> Segment {
+    fn new(id: BlobId, path: PathBuf, limit: u64, file: Arc<dyn DiskFile>, now_ms: u64) -> Segment {
         let state = State { fill: Fill::default(), allocated: 0, closed: false, abandoned: Vec::new() };
         Segment::with(id, path, limit, Some(file), state, false, now_ms)
     }
 
     /// A segment left by a previous process. It is closed, and is not assumed to be durable.
-    pub fn inherited(id: BlobId, path: PathBuf, len: u64, now_ms: u64) -> Segment {
+    pub(crate) fn inherited(id: BlobId, path: PathBuf, len: u64, now_ms: u64) -> Segment {
         let state = State { fill: Fill::up_to(len), allocated: len, closed: true, abandoned: Vec::new() };
         let left = Segment::with(id, path, len, None, state, true, now_ms);
         Segment { needs_reread: AtomicBool::new(true), inherited: true, ..left }
     }
 
     /// Marks the segment as transient: it will be uploaded and deleted soon.
-    pub fn transient(self) -> Segment {
+    fn transient(self) -> Segment {
         Segment { transient: true, ..self }
     }
 
     /// Sets its checksums.
-    pub fn with_checksums(self, checksums: Arc<InlineChecksums>) -> Segment {
+    pub(crate) fn with_checksums(self, checksums: Arc<InlineChecksums>) -> Segment {
         Segment { checksums, ..self }
     }
 
@@ -156,69 +156,69 @@ impl Segment {
     }
 
     /// The blob id, which does not change when the segment is sealed.
-    pub fn id(&self) -> BlobId {
+    pub(crate) fn id(&self) -> BlobId {
         self.id
     }
 
     /// The path of the segment file.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Records that all of its data also exists in a blob that the metadata refers to.
-    pub fn mark_redundant(&self) {
+    pub(crate) fn mark_redundant(&self) {
         self.redundant.store(true, Ordering::Relaxed);
     }
 
     /// Records that it holds the content of a replicated zone.
-    pub fn mark_replicated(&self) {
+    pub(crate) fn mark_replicated(&self) {
         self.replicated.store(true, Ordering::Relaxed);
     }
 
     /// Whether it may hold the only copy of data that has not reached the disk. Damage then means that writeback has
     /// failed.
-    pub fn has_unsynced_only_copy(&self) -> bool {
+    pub(crate) fn has_unsynced_only_copy(&self) -> bool {
         !self.inherited && !self.replicated.load(Ordering::Relaxed) && self.is_dirty()
     }
 
     /// Whether a previous process wrote it.
-    pub fn is_inherited(&self) -> bool {
+    pub(crate) fn is_inherited(&self) -> bool {
         self.inherited
     }
 
     /// Whether it will be uploaded and deleted soon.
-    pub fn is_transient(&self) -> bool {
+    fn is_transient(&self) -> bool {
         self.transient
     }
 
     /// Whether all of its data also exists in another blob.
-    pub fn is_redundant(&self) -> bool {
+    fn is_redundant(&self) -> bool {
         self.redundant.load(Ordering::Relaxed)
     }
 
     /// The end of the last allocated range.
-    pub fn tail(&self) -> u64 {
+    pub(crate) fn tail(&self) -> u64 {
         self.fill.lock().fill.tail()
     }
 
     /// When a range was last allocated.
-    pub fn last_write_ms(&self) -> u64 {
+    fn last_write_ms(&self) -> u64 {
         self.last_write_ms.load(Ordering::Relaxed)
     }
 
     /// The segment's current size and age.
-    pub fn info(&self) -> OpenSegment {
+    pub(crate) fn info(&self) -> OpenSegment {
         let (made_ms, last_write_ms) = (self.made_ms, self.last_write_ms());
         OpenSegment { id: self.id, bytes: self.tail(), limit: self.limit, made_ms, last_write_ms }
     }
 
     /// Allocates `len` bytes at the tail. Returns `None` if they do not fit.
-    pub fn append(self: &Arc<Self>, len: u64, align: u64, step: u64, now_ms: u64) -> Result<Option<Reserved>> {
+    pub(crate) fn append(self: &Arc<Self>, len: u64, align: u64, step: u64, now_ms: u64) -> Result<Option<Reserved>> {
         self.reserve(step, now_ms, |fill| fill.at_end(len, align, self.limit))
     }
 
     /// Allocates `len` bytes at offset `at`. Returns `None` if that range is taken or too far past the tail.
-    pub fn place(self: &Arc<Self>, at: u64, len: u64, step: u64, now_ms: u64) -> Result<Option<Reserved>> {
+    fn place(self: &Arc<Self>, at: u64, len: u64, step: u64, now_ms: u64) -> Result<Option<Reserved>> {
         self.reserve(step, now_ms, |fill| fill.at_place(at, len, self.limit))
     }
 
@@ -257,26 +257,26 @@ impl Segment {
     }
 
     /// Abandons the gaps below the tail, so that no later write is placed in them.
-    pub fn forget_gaps(&self) {
+    fn forget_gaps(&self) {
         let mut state = self.fill.lock();
         let gaps = state.fill.forget_gaps();
         state.abandoned.extend(gaps);
     }
 
     /// Ranges below the tail that hold no data.
-    pub fn unused(&self) -> Vec<(u64, u64)> {
+    pub(crate) fn unused(&self) -> Vec<(u64, u64)> {
         let state = self.fill.lock();
         state.abandoned.iter().chain(state.fill.gaps()).copied().collect()
     }
 
     /// Stops accepting writes.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.fill.lock().closed = true;
     }
 
     /// Reopens an inherited segment for writes from `tail` on. The metadata must not refer to any byte at or after
     /// `tail`.
-    pub fn reopen(self: Segment, tail: u64, limit: u64, file: Arc<dyn DiskFile>) -> Segment {
+    pub(crate) fn reopen(self: Segment, tail: u64, limit: u64, file: Arc<dyn DiskFile>) -> Segment {
         let allocated = self.fill.lock().allocated;
         let state = State { fill: Fill::up_to(tail), allocated, closed: false, abandoned: Vec::new() };
         let now_ms = self.last_write_ms();
@@ -284,25 +284,25 @@ impl Segment {
     }
 
     /// Raises the tail of an inherited segment to at least `end`.
-    pub fn extend_tail(&self, end: u64) {
+    pub(crate) fn extend_tail(&self, end: u64) {
         let mut state = self.fill.lock();
         state.fill = Fill::up_to(end.max(state.fill.tail()));
     }
 
     /// Lowers the tail of an inherited segment to at most `tail`.
-    pub fn cut_tail(&self, tail: u64) {
+    pub(crate) fn cut_tail(&self, tail: u64) {
         let mut state = self.fill.lock();
         state.fill = Fill::up_to(tail.min(state.fill.tail()));
     }
 
     /// Whether the segment is closed and unpinned, so that the metadata reflects every write to it.
-    pub fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         // Pins are only created while the segment is open, so checking in this order cannot miss one.
         self.fill.lock().closed && self.pins.load(Ordering::Acquire) == 0
     }
 
     /// Waits until a closed segment has no pins.
-    pub fn await_settled(&self) {
+    pub(crate) fn await_settled(&self) {
         let mut state = self.fill.lock();
         // Set the flag before reading the count. `Pin::drop` does the reverse, so one side always sees the other.
         self.awaited.store(true, Ordering::SeqCst);
@@ -312,13 +312,13 @@ impl Segment {
     }
 
     /// The lock that is held while the segment is being sealed.
-    pub fn sealing(&self) -> &Mutex<()> {
+    pub(crate) fn sealing(&self) -> &Mutex<()> {
         &self.sealing
     }
 
     /// Invalidates the page cache of an inherited segment, once. Recovery must see what is on disk, and after a failed
     /// sync the cache can hold data that never got there.
-    pub fn reread(&self, disk: &dyn Disk) {
+    pub(crate) fn reread(&self, disk: &dyn Disk) {
         if self.needs_reread.swap(false, Ordering::AcqRel)
             && let Ok(file) = disk.open(&self.path)
         {
@@ -327,7 +327,7 @@ impl Segment {
     }
 
     /// The file, unless its descriptor has been closed.
-    pub fn open_descriptor(&self) -> Option<Arc<dyn DiskFile>> {
+    fn open_descriptor(&self) -> Option<Arc<dyn DiskFile>> {
         self.file.read().clone()
     }
 
@@ -336,7 +336,7 @@ impl Segment {
     }
 
     /// Writes to an allocated range, bypassing the page cache if the write is large. Returns the checksum of `data`.
-    pub fn write_uncached(&self, data: &[u8], at: u64, writeback_step: u64) -> Result<u32> {
+    pub(crate) fn write_uncached(&self, data: &[u8], at: u64, writeback_step: u64) -> Result<u32> {
         if data.len() < MIN_UNCACHED_BYTES {
             return self.write(data, at, writeback_step);
         }
@@ -349,12 +349,12 @@ impl Segment {
     }
 
     /// The checksums of what has been written.
-    pub fn checksums(&self) -> &Arc<InlineChecksums> {
+    pub(crate) fn checksums(&self) -> &Arc<InlineChecksums> {
         &self.checksums
     }
 
     /// Writes to an allocated range. Returns the checksum of `data`.
-    pub fn write(&self, data: &[u8], at: u64, writeback_step: u64) -> Result<u32> {
+    pub(crate) fn write(&self, data: &[u8], at: u64, writeback_step: u64) -> Result<u32> {
         let result = self.open_file()?.write_at(data, at);
         // Even a failed write may have dirtied pages. The flag must be set after the write, not before.
         self.dirty.store(true, Ordering::Release);
@@ -373,12 +373,12 @@ impl Segment {
     }
 
     /// Whether it may hold data that is not durable.
-    pub fn is_dirty(&self) -> bool {
+    fn is_dirty(&self) -> bool {
         self.dirty.load(Ordering::Acquire)
     }
 
     /// Starts writeback of all dirty data.
-    pub fn start_writeback(&self) -> Result<()> {
+    fn start_writeback(&self) -> Result<()> {
         match self.open_descriptor() {
             Some(file) => file.start_writeback(0, self.tail()),
             None => Ok(()),
@@ -387,7 +387,7 @@ impl Segment {
 
     /// Makes all earlier writes durable. Returns whether this call had to sync the file. Waits for a sync that is
     /// already in flight, since that one may cover the caller's data.
-    pub fn sync(&self, disk: &dyn Disk) -> Result<bool> {
+    pub(crate) fn sync(&self, disk: &dyn Disk) -> Result<bool> {
         let _syncing = self.syncing.lock();
         // A checksum is recorded after its data is written, so the sync covers all that are taken before it.
         let unlogged = self.checksums.take_unlogged();
@@ -412,7 +412,7 @@ impl Segment {
     }
 
     /// Syncs a closed segment and closes its file descriptor.
-    pub fn park(&self, disk: &dyn Disk) -> Result<()> {
+    fn park(&self, disk: &dyn Disk) -> Result<()> {
         self.sync(disk)?;
         if self.is_settled() {
             self.checksums.shrink();
@@ -425,12 +425,12 @@ impl Segment {
 
 impl Reserved {
     /// The segment that contains the range.
-    pub fn segment(&self) -> &Arc<Segment> {
+    pub(crate) fn segment(&self) -> &Arc<Segment> {
         &self.pin.0
     }
 
     /// Returns the pin, which the writer holds until the metadata refers to the range.
-    pub fn into_pin(self) -> Pin {
+    pub(crate) fn into_pin(self) -> Pin {
         self.pin
     }
 }

@@ -12,7 +12,7 @@ use parking_lot::RwLock;
 
 /// Recovered data by blob and offset. Overlapping ranges hold the same bytes where they overlap.
 #[derive(Default)]
-pub struct RecoveryOverlay {
+pub(crate) struct RecoveryOverlay {
     any: AtomicBool,
     blobs: RwLock<HashMap<BlobId, Blob>>,
 }
@@ -25,7 +25,7 @@ struct Blob {
 
 impl RecoveryOverlay {
     /// Adds recovered data at `offset` in a blob.
-    pub fn add(&self, blob: BlobId, offset: u64, bytes: &[u8]) {
+    pub(crate) fn add(&self, blob: BlobId, offset: u64, bytes: &[u8]) {
         let mut blobs = self.blobs.write();
         let blob = blobs.entry(blob).or_default();
         blob.longest = blob.longest.max(bytes.len() as u64);
@@ -37,7 +37,7 @@ impl RecoveryOverlay {
     }
 
     /// Fills `buf` from `file` with the overlay applied. Returns `None` if the blob has no overlay.
-    pub fn read(&self, blob: BlobId, file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> Option<Result<()>> {
+    pub(crate) fn read(&self, blob: BlobId, file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> Option<Result<()>> {
         if !self.any.load(Ordering::Acquire) {
             return None;
         }
@@ -46,7 +46,7 @@ impl RecoveryOverlay {
     }
 
     /// The end offset of a blob's overlay, or 0 if it has none.
-    pub fn end(&self, blob: BlobId) -> u64 {
+    pub(crate) fn end(&self, blob: BlobId) -> u64 {
         if !self.any.load(Ordering::Acquire) {
             return 0;
         }
@@ -56,7 +56,7 @@ impl RecoveryOverlay {
     }
 
     /// Writes the overlay to the files that `open` returns, and clears it.
-    pub fn write_back(&self, open: impl Fn(BlobId) -> Result<std::sync::Arc<dyn DiskFile>>) -> Result<()> {
+    pub(super) fn write_back(&self, open: impl Fn(BlobId) -> Result<std::sync::Arc<dyn DiskFile>>) -> Result<()> {
         if !self.any.load(Ordering::Acquire) {
             return Ok(());
         }

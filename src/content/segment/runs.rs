@@ -19,7 +19,7 @@ struct Run {
 
 /// Sequential runs by file.
 #[derive(Default, Debug)]
-pub struct Runs {
+pub(crate) struct Runs {
     young: HashMap<Ino, Run>,
     old: HashMap<Ino, Run>,
 }
@@ -27,7 +27,7 @@ pub struct Runs {
 impl Runs {
     /// Records a write and returns the length of the run that it continues, or 0 if it arrived late. Linux writes back
     /// in order, but with several requests in flight some overtake others.
-    pub fn note(&mut self, ino: Ino, offset: u64, len: u64) -> u64 {
+    pub(super) fn note(&mut self, ino: Ino, offset: u64, len: u64) -> u64 {
         let before = self.young.get(&ino).or_else(|| self.old.get(&ino)).copied();
         let end = offset.saturating_add(len);
         let (run, bytes) = match before {
@@ -46,7 +46,7 @@ impl Runs {
     }
 
     /// Forgets a file.
-    pub fn forget(&mut self, ino: Ino) {
+    pub(super) fn forget(&mut self, ino: Ino) {
         self.young.remove(&ino);
         self.old.remove(&ino);
     }

@@ -32,7 +32,7 @@ const STREAM_IDLE_WRITES: u64 = 64;
 
 /// Size limits for the write streams of one store.
 #[derive(Clone, Copy, Debug)]
-pub struct StreamSizes {
+pub(crate) struct StreamSizes {
     /// Capacity of a shared segment.
     pub shared: u64,
     /// Capacity of a segment in a file's stream or the GC stream.
@@ -46,11 +46,11 @@ pub struct StreamSizes {
 }
 
 /// Creates an empty segment with the given capacity.
-pub type MakeSegment<'a> = dyn FnMut(u64) -> Result<Arc<Segment>> + 'a;
+pub(crate) type MakeSegment<'a> = dyn FnMut(u64) -> Result<Arc<Segment>> + 'a;
 
 /// The origin of a write.
 #[derive(Clone, Copy, Debug)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// A write to a file.
     File(WriteHint),
     /// A copy made by GC.
@@ -59,7 +59,7 @@ pub enum Origin {
 
 impl Origin {
     /// The nodes that may read the data.
-    pub fn domain(self) -> SecurityDomain {
+    pub(crate) fn domain(self) -> SecurityDomain {
         match self {
             Origin::File(hint) => hint.audience,
             Origin::Gc(domain) => domain,
@@ -68,7 +68,7 @@ impl Origin {
 }
 
 /// All write streams of one store.
-pub struct WriteStreams {
+pub(crate) struct WriteStreams {
     sizes: StreamSizes,
     domains: BTreeMap<SecurityDomain, DomainStreams>,
     shut_down: bool,
@@ -98,23 +98,23 @@ struct FileStream {
 
 impl WriteStreams {
     /// Creates an empty set. Segments are created on demand.
-    pub fn new(sizes: StreamSizes) -> WriteStreams {
+    pub(crate) fn new(sizes: StreamSizes) -> WriteStreams {
         WriteStreams { sizes, domains: BTreeMap::new(), shut_down: false }
     }
 
     /// The size limits in effect.
-    pub fn sizes(&self) -> &StreamSizes {
+    pub(crate) fn sizes(&self) -> &StreamSizes {
         &self.sizes
     }
 
     /// Resumes writing to a private segment that a previous process left open. Returns false if no stream is free for
     /// it.
-    pub fn adopt(&mut self, segment: &Arc<Segment>) -> bool {
+    pub(crate) fn adopt(&mut self, segment: &Arc<Segment>) -> bool {
         self.domain(SecurityDomain::Private).adopt(segment)
     }
 
     /// Allocates a range for a write of `len` bytes. With `preallocate`, it may take disk space for later writes too.
-    pub fn reserve(
+    pub(crate) fn reserve(
         &mut self,
         origin: Origin,
         (len, preallocate): (u64, bool),
@@ -135,18 +135,18 @@ impl WriteStreams {
     }
 
     /// Closes all segments and rejects further writes.
-    pub fn shut_down(&mut self) {
+    pub(crate) fn shut_down(&mut self) {
         self.shut_down = true;
         self.close_segments(|_| true);
     }
 
     /// Releases the stream of a file that has no writers left. The next file continues in the same segment.
-    pub fn closed(&mut self, ino: Ino) {
+    pub(crate) fn closed(&mut self, ino: Ino) {
         self.domains.values_mut().for_each(|streams| streams.closed(ino));
     }
 
     /// Closes the segments that `choose` selects. Their streams create new ones on demand.
-    pub fn close_segments(&mut self, mut choose: impl FnMut(&Arc<Segment>) -> bool) {
+    pub(crate) fn close_segments(&mut self, mut choose: impl FnMut(&Arc<Segment>) -> bool) {
         self.domains
             .retain(|domain, streams| streams.close_segments(&mut choose) || *domain == SecurityDomain::Private);
     }

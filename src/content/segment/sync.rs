@@ -17,7 +17,7 @@ use crate::segment::table::SegmentTable;
 const QUIET_MS: u64 = 1_000;
 
 /// Tracks unsynced data and runs syncs as group commits.
-pub struct Syncer {
+pub(crate) struct Syncer {
     ctx: Arc<Context>,
     segments: Arc<SegmentTable>,
     overlay: Arc<RecoveryOverlay>,
@@ -28,7 +28,7 @@ pub struct Syncer {
 }
 
 impl Syncer {
-    pub fn new(ctx: Arc<Context>, segments: Arc<SegmentTable>, overlay: Arc<RecoveryOverlay>) -> Syncer {
+    pub(crate) fn new(ctx: Arc<Context>, segments: Arc<SegmentTable>, overlay: Arc<RecoveryOverlay>) -> Syncer {
         Syncer {
             ctx,
             segments,
@@ -40,17 +40,17 @@ impl Syncer {
     }
 
     /// Records a range that has been written and is about to be acknowledged.
-    pub fn record_write(&self, segment: &Arc<Segment>, start: u64, end: u64) {
+    pub(crate) fn record_write(&self, segment: &Arc<Segment>, start: u64, end: u64) {
         self.unsynced.note(segment, start, end);
     }
 
     /// Whether no caller has recently waited for a sync of dirty data.
-    pub fn is_quiet(&self) -> bool {
+    pub(crate) fn is_quiet(&self) -> bool {
         self.ctx.now_ms().saturating_sub(self.awaited_ms.load(Ordering::Relaxed)) >= QUIET_MS
     }
 
     /// Makes all earlier writes durable, for a caller that is waiting.
-    pub fn sync(&self) -> Result<()> {
+    pub(crate) fn sync(&self) -> Result<()> {
         if self.segments.any_dirty() {
             self.awaited_ms.store(self.ctx.now_ms(), Ordering::Relaxed);
         }
@@ -58,7 +58,7 @@ impl Syncer {
     }
 
     /// Makes all earlier writes durable, without affecting [`Syncer::is_quiet`].
-    pub fn sync_in_background(&self) -> Result<()> {
+    pub(crate) fn sync_in_background(&self) -> Result<()> {
         self.group.run([], |_| self.sync_all())
     }
 
@@ -88,7 +88,7 @@ impl Syncer {
 
     /// Passes all unsynced data to `keep`, to be journaled in the WAL. Returns false if the segments must be synced
     /// instead.
-    pub fn journal(
+    pub(crate) fn journal(
         &self,
         limits: JournalLimits,
         keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>,

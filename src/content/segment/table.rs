@@ -31,7 +31,7 @@ pub(crate) enum BlobPhase {
 }
 
 /// Creates, finds and removes segments.
-pub struct SegmentTable {
+pub(crate) struct SegmentTable {
     ctx: Arc<Context>,
     stores: Arc<StoreTable>,
     segments: RwLock<HashMap<BlobId, Arc<Segment>>>,
@@ -44,7 +44,7 @@ pub struct SegmentTable {
 
 impl SegmentTable {
     /// Loads the segments that a previous process left.
-    pub fn open(ctx: Arc<Context>, stores: Arc<StoreTable>) -> Result<SegmentTable> {
+    pub(crate) fn open(ctx: Arc<Context>, stores: Arc<StoreTable>) -> Result<SegmentTable> {
         let Context { disk, layout, config, .. } = &*ctx;
         let now = ctx.now_ms();
         let mut counter = BlobCounter::open(Arc::clone(disk), layout.clone(), config.writer)?;
@@ -68,7 +68,7 @@ impl SegmentTable {
     }
 
     /// Creates an empty segment of capacity `limit` for a store. See [`Segment::transient`] for `transient`.
-    pub fn create(&self, store: StoreId, limit: u64, transient: bool) -> Result<Arc<Segment>> {
+    pub(crate) fn create(&self, store: StoreId, limit: u64, transient: bool) -> Result<Arc<Segment>> {
         let id = self.counter.lock().allocate(store)?;
         let path = self.ctx.layout.segment(id);
         let file = self.ctx.disk.create(&path)?;
@@ -81,7 +81,7 @@ impl SegmentTable {
     }
 
     /// Loads the checksums of the segments that a previous process left for a store. Their frame size depends on it.
-    pub fn load_checksums(&self, store: StoreId) -> Result<()> {
+    pub(crate) fn load_checksums(&self, store: StoreId) -> Result<()> {
         let grain = self.stores.get(store)?.objects.block_size();
         for segment in self.all().iter().filter(|segment| segment.id().store() == store) {
             let log = self.checksum_log(segment.id());
@@ -100,42 +100,42 @@ impl SegmentTable {
     }
 
     /// The blob's segment, unless it is sealed or deleted.
-    pub fn get(&self, blob: BlobId) -> Option<Arc<Segment>> {
+    pub(crate) fn get(&self, blob: BlobId) -> Option<Arc<Segment>> {
         self.segments.read().get(&blob).cloned()
     }
 
     /// Whether the blob is still a segment.
-    pub fn contains(&self, blob: BlobId) -> bool {
+    pub(crate) fn contains(&self, blob: BlobId) -> bool {
         self.segments.read().contains_key(&blob)
     }
 
     /// All segments, unordered.
-    pub fn all(&self) -> Vec<Arc<Segment>> {
+    pub(crate) fn all(&self) -> Vec<Arc<Segment>> {
         self.segments.read().values().cloned().collect()
     }
 
     /// The ids of all segments, unordered.
-    pub fn ids(&self) -> Vec<BlobId> {
+    pub(crate) fn ids(&self) -> Vec<BlobId> {
         self.segments.read().keys().copied().collect()
     }
 
     /// Locks the blob id counter.
-    pub fn counter(&self) -> MutexGuard<'_, BlobCounter> {
+    pub(crate) fn counter(&self) -> MutexGuard<'_, BlobCounter> {
         self.counter.lock()
     }
 
     /// Locks the table, so that startup recovery can replace or remove inherited segments.
-    pub fn lock_for_recovery(&self) -> RwLockWriteGuard<'_, HashMap<BlobId, Arc<Segment>>> {
+    pub(crate) fn lock_for_recovery(&self) -> RwLockWriteGuard<'_, HashMap<BlobId, Arc<Segment>>> {
         self.segments.write()
     }
 
     /// Whether any segment may hold data that is not durable.
-    pub fn any_dirty(&self) -> bool {
+    pub(super) fn any_dirty(&self) -> bool {
         self.segments.read().values().any(|segment| segment.is_dirty())
     }
 
     /// Whether most of the data in dirty segments is in transient ones.
-    pub fn is_mostly_transient(&self) -> bool {
+    pub(crate) fn is_mostly_transient(&self) -> bool {
         let segments = self.segments.read();
         let (mut transient, mut lasting) = (0, 0);
         for segment in segments.values().filter(|segment| segment.is_dirty()) {
@@ -145,12 +145,12 @@ impl SegmentTable {
     }
 
     /// Whether the blob is a segment that has yet to be uploaded to a remote store.
-    pub fn is_pending_upload(&self, blob: BlobId) -> bool {
+    pub(crate) fn is_pending_upload(&self, blob: BlobId) -> bool {
         self.contains(blob) && self.stores.of(blob).is_ok_and(|store| !store.is_local())
     }
 
     /// Whether a blob is in an open segment, in a settled one, or in none.
-    pub fn phase_of(&self, blob: BlobId) -> BlobPhase {
+    pub(crate) fn phase_of(&self, blob: BlobId) -> BlobPhase {
         match self.segments.read().get(&blob) {
             Some(segment) if segment.is_settled() && !self.damaged.has(blob) => BlobPhase::Settled,
             Some(_) => BlobPhase::Open,
@@ -159,7 +159,7 @@ impl SegmentTable {
     }
 
     /// The segments that are ready to be sealed, with their lengths, in id order.
-    pub fn settled(&self) -> Vec<(BlobId, u64)> {
+    pub(crate) fn settled(&self) -> Vec<(BlobId, u64)> {
         let segments = self.segments.read();
         let settled = segments.values().filter(|segment| segment.is_settled() && !self.damaged.has(segment.id()));
         let mut found: Vec<_> = settled.map(|segment| (segment.id(), segment.tail())).collect();
@@ -168,19 +168,19 @@ impl SegmentTable {
     }
 
     /// Bytes in the segments that `choose` selects, excluding redundant ones.
-    pub fn unsealed_bytes(&self, choose: impl Fn(BlobId) -> bool) -> u64 {
+    pub(crate) fn unsealed_bytes(&self, choose: impl Fn(BlobId) -> bool) -> u64 {
         let segments = self.segments.read();
         let waiting = segments.values().filter(|segment| choose(segment.id()) && !segment.is_redundant());
         waiting.map(|segment| segment.tail()).sum()
     }
 
     /// Bytes in the segments of one store, excluding redundant ones.
-    pub fn unsealed_bytes_for(&self, store: StoreId) -> u64 {
+    pub(crate) fn unsealed_bytes_for(&self, store: StoreId) -> u64 {
         self.unsealed_bytes(|id| id.store() == store)
     }
 
     /// Opens the local file of a segment or sealed blob, using a cached descriptor if there is one.
-    pub fn local_file(&self, blob: BlobId) -> Result<Arc<dyn DiskFile>> {
+    pub(crate) fn local_file(&self, blob: BlobId) -> Result<Arc<dyn DiskFile>> {
         let segment = self.get(blob);
         if let Some(file) = segment.as_ref().and_then(|segment| segment.open_descriptor()) {
             return Ok(file);
@@ -194,7 +194,7 @@ impl SegmentTable {
     }
 
     /// Opens the local file of a segment or sealed blob anew, which shows whether it has been deleted or replaced.
-    pub fn open_by_name(&self, blob: BlobId) -> Result<Arc<dyn DiskFile>> {
+    pub(crate) fn open_by_name(&self, blob: BlobId) -> Result<Arc<dyn DiskFile>> {
         let opened = match self.get(blob) {
             Some(segment) => self.ctx.disk.open(segment.path()),
             None => Err(Error::NotFound),
@@ -209,13 +209,14 @@ impl SegmentTable {
     }
 
     /// The number of segment and blob files that are open.
-    pub fn open_files(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn open_files(&self) -> usize {
         let segments = self.segments.read().values().filter(|segment| segment.open_descriptor().is_some()).count();
         segments + self.files.len()
     }
 
     /// Closes the descriptors of the oldest settled segments if too many are open.
-    pub fn park_closed(&self) -> Result<()> {
+    pub(crate) fn park_closed(&self) -> Result<()> {
         let mut closed: Vec<_> = self
             .segments
             .read()
@@ -235,13 +236,18 @@ impl SegmentTable {
     }
 
     /// Makes the creation and removal of segment files durable.
-    pub fn sync_dir(&self) -> Result<()> {
+    pub(crate) fn sync_dir(&self) -> Result<()> {
         self.dir_sync
             .sync(|| self.ctx.disk.sync_dir(&self.ctx.layout.segments).map_err(|error| self.ctx.poison.set(error)))
     }
 
     /// Removes a sealed segment, so that reads go to the object store.
-    pub fn remove_sealed(&self, store: &dyn ObjectStore, segment: &Segment, file: Arc<dyn DiskFile>) -> Result<()> {
+    pub(crate) fn remove_sealed(
+        &self,
+        store: &dyn ObjectStore,
+        segment: &Segment,
+        file: Arc<dyn DiskFile>,
+    ) -> Result<()> {
         if store.local_path(segment.id()).is_some() {
             self.files.insert(segment.id(), file);
         } else {
@@ -256,22 +262,27 @@ impl SegmentTable {
 
     /// Removes an uploaded segment. The WAL relies on the store's copy, so the unsynced file must not reappear after a
     /// power failure: the next sync makes its removal durable.
-    pub fn remove_uploaded(&self, store: &dyn ObjectStore, segment: &Segment, file: Arc<dyn DiskFile>) -> Result<()> {
+    pub(crate) fn remove_uploaded(
+        &self,
+        store: &dyn ObjectStore,
+        segment: &Segment,
+        file: Arc<dyn DiskFile>,
+    ) -> Result<()> {
         self.dir_sync.change(|| self.remove_sealed(store, segment, file))
     }
 
     /// Whether the directory entries of all segments are durable.
-    pub fn is_dir_durable(&self) -> bool {
+    pub(super) fn is_dir_durable(&self) -> bool {
         self.dir_sync.is_durable()
     }
 
     /// Evicts a blob's descriptor from the file cache.
-    pub fn close_file(&self, blob: BlobId) {
+    pub(crate) fn close_file(&self, blob: BlobId) {
         self.files.remove(blob);
     }
 
     /// Closes a blob's file and deletes its segment, if it has one.
-    pub fn delete(&self, blob: BlobId) -> Result<()> {
+    pub(crate) fn delete(&self, blob: BlobId) -> Result<()> {
         self.files.remove(blob);
         let removed = self.segments.write().remove(&blob);
         if let Some(segment) = removed {

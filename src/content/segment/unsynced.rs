@@ -19,7 +19,7 @@ type Ranges = SmallVec<(u64, u64), 4>;
 
 /// Ranges written, by segment.
 #[derive(Default)]
-pub struct Written {
+pub(crate) struct Written {
     bytes: u64,
     segments: Vec<(Arc<Segment>, Ranges)>,
     /// Set once a limit is exceeded; the ranges are then discarded.
@@ -31,7 +31,7 @@ pub struct Written {
 /// Invariant: a recorded range stays in `fresh` or `syncing` until it is durable or has been taken for the WAL, unless
 /// one of the two has overflowed.
 #[derive(Default)]
-pub struct Unsynced(Mutex<State>);
+pub(crate) struct Unsynced(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -83,7 +83,7 @@ impl Written {
     }
 
     /// The ranges, split into parts of at most `each` bytes.
-    pub fn parts(&self, each: usize) -> impl Iterator<Item = (&Arc<Segment>, u64, usize)> {
+    pub(super) fn parts(&self, each: usize) -> impl Iterator<Item = (&Arc<Segment>, u64, usize)> {
         let each = each.max(1);
         self.segments.iter().flat_map(move |(segment, ranges)| {
             ranges.iter().flat_map(move |(start, end)| {
@@ -96,12 +96,12 @@ impl Written {
 
 impl Unsynced {
     /// Records a range. Call this after the data is in its file and before the write is acknowledged.
-    pub fn note(&self, segment: &Arc<Segment>, start: u64, end: u64) {
+    pub(super) fn note(&self, segment: &Arc<Segment>, start: u64, end: u64) {
         self.0.lock().fresh.add(segment, start, end);
     }
 
     /// Removes and returns all ranges for journaling, if they total at most `limit` bytes.
-    pub fn take_for_journal(&self, limit: u64) -> Option<Written> {
+    pub(super) fn take_for_journal(&self, limit: u64) -> Option<Written> {
         let mut state = self.0.lock();
         let State { fresh, syncing } = &mut *state;
         if fresh.overflowed || syncing.overflowed || fresh.bytes.saturating_add(syncing.bytes) > limit {
@@ -113,19 +113,19 @@ impl Unsynced {
     }
 
     /// Reports that the ranges taken were not journaled, so that the segments must be synced.
-    pub fn journal_failed(&self) {
+    pub(super) fn journal_failed(&self) {
         self.0.lock().fresh.overflow();
     }
 
     /// Reports the start of a sync of all segments. Such syncs must not overlap.
-    pub fn sync_started(&self) {
+    pub(super) fn sync_started(&self) {
         let mut state = self.0.lock();
         let fresh = std::mem::take(&mut state.fresh);
         state.syncing.merge(fresh);
     }
 
     /// Reports that the sync succeeded.
-    pub fn sync_finished(&self) {
+    pub(super) fn sync_finished(&self) {
         self.0.lock().syncing = Written::default();
     }
 }

@@ -11,7 +11,7 @@ use crate::store_table::StoreTable;
 const SPARE_BYTES: u64 = 64 << 20;
 
 /// The free disk space, including what the stores' caches can give up.
-pub struct DiskBudget {
+pub(crate) struct DiskBudget {
     stores: Arc<StoreTable>,
     pub gauge: SpaceGauge,
     /// The cache of the zones' stores, which shares the disk.
@@ -19,17 +19,17 @@ pub struct DiskBudget {
 }
 
 impl DiskBudget {
-    pub fn new(stores: Arc<StoreTable>, gauge: SpaceGauge) -> DiskBudget {
+    pub(crate) fn new(stores: Arc<StoreTable>, gauge: SpaceGauge) -> DiskBudget {
         DiskBudget { stores, gauge, zone_cache: OnceLock::new() }
     }
 
     /// Charges `len` bytes, evicting cached blobs if necessary.
-    pub fn charge(&self, len: u64, class: SpaceClass) -> Result<()> {
+    pub(crate) fn charge(&self, len: u64, class: SpaceClass) -> Result<()> {
         self.with_eviction(len, class, &|| self.gauge.charge(len, class))
     }
 
     /// Calls `ask`. If it fails with [`Error::NoSpace`], evicts cached blobs and calls it once more.
-    pub fn with_eviction(&self, len: u64, class: SpaceClass, ask: &dyn Fn() -> Result<()>) -> Result<()> {
+    pub(super) fn with_eviction(&self, len: u64, class: SpaceClass, ask: &dyn Fn() -> Result<()>) -> Result<()> {
         let refused = ask();
         if refused != Err(Error::NoSpace) {
             return refused;

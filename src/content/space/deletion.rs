@@ -51,7 +51,7 @@ impl Leftovers {
 }
 
 /// Decides when an unreferenced blob may be deleted, and deletes it.
-pub struct DeletionQueue {
+pub(crate) struct DeletionQueue {
     stores: Arc<StoreTable>,
     segments: Arc<SegmentTable>,
     checksums: Arc<ChecksumStore>,
@@ -65,7 +65,7 @@ pub struct DeletionQueue {
 }
 
 impl DeletionQueue {
-    pub fn new(
+    pub(crate) fn new(
         stores: Arc<StoreTable>,
         segments: Arc<SegmentTable>,
         checksums: Arc<ChecksumStore>,
@@ -85,7 +85,7 @@ impl DeletionQueue {
     }
 
     /// Queues blobs for deletion.
-    pub fn condemn(&self, blobs: impl IntoIterator<Item = BlobId>) {
+    pub(crate) fn condemn(&self, blobs: impl IntoIterator<Item = BlobId>) {
         let mut leftovers = self.leftovers.lock();
         let mut kept = |id: &BlobId| leftovers.as_mut().is_some_and(|left| left.keep(*id));
         let condemned: Vec<BlobId> = blobs.into_iter().filter(|id| !kept(id)).collect();
@@ -93,35 +93,35 @@ impl DeletionQueue {
     }
 
     /// Takes blobs out of the queue. They must be retained, so that no deletion has begun.
-    pub fn reprieve(&self, blobs: &BTreeSet<BlobId>) {
+    pub(crate) fn reprieve(&self, blobs: &BTreeSet<BlobId>) {
         self.condemned.lock().retain(|id| !blobs.contains(id));
     }
 
     /// Whether a blob is queued for deletion.
-    pub fn is_condemned(&self, blob: BlobId) -> bool {
+    pub(crate) fn is_condemned(&self, blob: BlobId) -> bool {
         self.condemned.lock().contains(&blob)
     }
 
     /// The blobs queued for deletion.
-    pub fn condemned(&self) -> BTreeSet<BlobId> {
+    pub(crate) fn condemned(&self) -> BTreeSet<BlobId> {
         self.condemned.lock().clone()
     }
 
     /// Keeps the `unknown` blobs and all current segments until [`DeletionQueue::resolve_leftovers`].
-    pub fn defer_leftovers(&self, unknown: BTreeSet<BlobId>) {
+    pub(crate) fn defer_leftovers(&self, unknown: BTreeSet<BlobId>) {
         let open = self.segments.ids().into_iter().collect();
         *self.leftovers.lock() = Some(Leftovers { unknown, open });
     }
 
     /// Condemns the leftovers for which `is_garbage` holds, and forgets the others.
-    pub fn resolve_leftovers(&self, is_garbage: impl Fn(BlobId) -> bool) {
+    pub(crate) fn resolve_leftovers(&self, is_garbage: impl Fn(BlobId) -> bool) {
         let Some(Leftovers { mut unknown, .. }) = self.leftovers.lock().take() else { return };
         unknown.retain(|id| is_garbage(*id));
         self.condemn(unknown);
     }
 
     /// Whether the leftovers of the previous process still await [`DeletionQueue::resolve_leftovers`].
-    pub fn has_leftovers(&self) -> bool {
+    pub(crate) fn has_leftovers(&self) -> bool {
         self.leftovers.lock().is_some()
     }
 
@@ -131,7 +131,7 @@ impl DeletionQueue {
     }
 
     /// Whether the previous process may have committed writes to this segment that a zone has yet to apply.
-    pub fn is_open_leftover(&self, id: BlobId) -> bool {
+    pub(crate) fn is_open_leftover(&self, id: BlobId) -> bool {
         self.leftovers.lock().as_ref().is_some_and(|left| left.open.contains(&id))
     }
 
@@ -141,19 +141,19 @@ impl DeletionQueue {
     }
 
     /// From now on, remote blobs are deleted only after [`DeletionQueue::release`].
-    pub fn retain(&self) {
+    pub(crate) fn retain(&self) {
         self.released.lock().get_or_insert_default();
     }
 
     /// Condemned blobs that have not been released.
-    pub fn retained(&self) -> BTreeSet<BlobId> {
+    pub(crate) fn retained(&self) -> BTreeSet<BlobId> {
         let mut blobs = self.condemned();
         blobs.retain(|id| !self.may_delete(*id));
         blobs
     }
 
     /// Allows retained blobs to be deleted.
-    pub fn release(&self, blobs: BTreeSet<BlobId>) {
+    pub(crate) fn release(&self, blobs: BTreeSet<BlobId>) {
         if let Some(released) = &mut *self.released.lock() {
             released.extend(blobs);
         }
@@ -161,7 +161,7 @@ impl DeletionQueue {
     }
 
     /// Whether no backup needs a condemned blob. A blob that is only on this disk is in no backup.
-    pub fn may_delete(&self, blob: BlobId) -> bool {
+    pub(crate) fn may_delete(&self, blob: BlobId) -> bool {
         match &*self.released.lock() {
             Some(released) => released.contains(&blob) || !self.stores.is_remote(blob) || self.segments.contains(blob),
             None => true,
@@ -169,7 +169,7 @@ impl DeletionQueue {
     }
 
     /// Whether the first `len` bytes of a blob are in its store to stay.
-    pub fn sent(&self, blob: BlobId, len: u64) -> Result<Sent> {
+    pub(crate) fn sent(&self, blob: BlobId, len: u64) -> Result<Sent> {
         // A condemned blob may still have a checksum file although it was never uploaded.
         if self.is_condemned(blob) {
             return Ok(Sent::Never);
@@ -186,7 +186,7 @@ impl DeletionQueue {
 
     /// Deletes blobs of one store with all their local files, and returns the bytes freed. Nothing may refer to them,
     /// and no recovery may need them.
-    pub fn delete_blobs(&self, id: StoreId, blobs: &[BlobId]) -> Result<u64> {
+    pub(crate) fn delete_blobs(&self, id: StoreId, blobs: &[BlobId]) -> Result<u64> {
         let mut freed = 0;
         for blob in blobs {
             freed += self.delete_segment(*blob)?;

@@ -18,7 +18,7 @@ const MAX_AGE_MS: u64 = 1_000;
 
 /// The kind of write that needs space, which determines how much of the reserve it may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SpaceClass {
+pub(crate) enum SpaceClass {
     /// New data. It may not use the reserve.
     Writer,
     /// An overwrite. It may borrow a quarter of the reserve, which GC recovers from the old data.
@@ -31,7 +31,7 @@ pub enum SpaceClass {
 }
 
 /// Tracks free disk space without calling statfs for every write.
-pub struct SpaceGauge {
+pub(crate) struct SpaceGauge {
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     dir: PathBuf,
@@ -47,7 +47,7 @@ pub struct SpaceGauge {
 const MARGIN_PARTS: u64 = 16;
 
 /// The default reserve for a disk of `total` bytes.
-pub fn default_reserve(total: u64) -> u64 {
+pub(crate) fn default_reserve(total: u64) -> u64 {
     (total / 100).clamp(64 * MIB, 512 * MIB).min(total / 20)
 }
 
@@ -61,7 +61,7 @@ struct Measured {
 
 impl SpaceGauge {
     /// A gauge for the disk that holds `dir`.
-    pub fn new(disk: Arc<dyn Disk>, clock: Arc<dyn Clock>, dir: PathBuf, reserve: Option<u64>) -> SpaceGauge {
+    pub(crate) fn new(disk: Arc<dyn Disk>, clock: Arc<dyn Clock>, dir: PathBuf, reserve: Option<u64>) -> SpaceGauge {
         SpaceGauge {
             disk,
             clock,
@@ -75,7 +75,7 @@ impl SpaceGauge {
 
     /// Records how placeholders differ from the promised space. They may have changed size, so the next check measures
     /// again.
-    pub fn set_reserved(&self, unheld_bytes: u64, surplus_bytes: u64) {
+    pub(super) fn set_reserved(&self, unheld_bytes: u64, surplus_bytes: u64) {
         let mut last = self.last.lock();
         self.unheld_bytes.store(unheld_bytes, Ordering::Relaxed);
         self.surplus_bytes.store(surplus_bytes, Ordering::Relaxed);
@@ -83,24 +83,24 @@ impl SpaceGauge {
     }
 
     /// The most that a placeholder holds beyond what is promised.
-    pub fn margin_bytes(&self) -> u64 {
+    pub(super) fn margin_bytes(&self) -> u64 {
         self.measure().map_or(0, |space| self.reserve(&space) / MARGIN_PARTS)
     }
 
     /// Bytes that a write of this class may use now.
-    pub fn headroom(&self, class: SpaceClass) -> Result<u64> {
+    pub(super) fn headroom(&self, class: SpaceClass) -> Result<u64> {
         let space = self.measure()?;
         Ok(space.available.saturating_sub(self.floor(&space, class)))
     }
 
     /// Fails with [`Error::NoSpace`] if a write of this class may not use `len` more bytes. It measures afresh, since
     /// its callers' writes, such as replicas, are not counted.
-    pub fn check(&self, len: u64, class: SpaceClass) -> Result<()> {
+    pub(super) fn check(&self, len: u64, class: SpaceClass) -> Result<()> {
         self.take(len, class, false)
     }
 
     /// Like [`SpaceGauge::check`], and also counts the bytes as written.
-    pub fn charge(&self, len: u64, class: SpaceClass) -> Result<()> {
+    pub(super) fn charge(&self, len: u64, class: SpaceClass) -> Result<()> {
         self.take(len, class, true)
     }
 
@@ -130,7 +130,7 @@ impl SpaceGauge {
     }
 
     /// Bytes that must be freed before `len` more fit.
-    pub fn shortfall(&self, len: u64, class: SpaceClass) -> u64 {
+    pub(crate) fn shortfall(&self, len: u64, class: SpaceClass) -> u64 {
         self.measure().map_or(0, |space| self.lack(&Measured { space, at_ms: 0, charged: 0 }, len, class))
     }
 
@@ -170,7 +170,7 @@ impl SpaceGauge {
     }
 
     /// The space available to content: the disk's, less the reserve and the promised space.
-    pub fn space(&self) -> Result<DiskSpace> {
+    pub(crate) fn space(&self) -> Result<DiskSpace> {
         let space = self.measure()?;
         let floor = self.floor(&space, SpaceClass::Writer);
         Ok(DiskSpace {

@@ -29,13 +29,13 @@ use waiter::{SpaceWaiter, WaitFor, WaitState};
 use zones::ZoneRegistry;
 
 /// When disk space is short, a blob is compacted if less than this percentage of it is live.
-pub const LOW_SPACE_LIVE_PERCENT: u64 = 80;
+pub(crate) const LOW_SPACE_LIVE_PERCENT: u64 = 80;
 /// The compaction threshold when a write would otherwise fail. Above it the disk counts as full, since freeing one byte
 /// would mean copying more than 32.
-pub const LAST_RESORT_LIVE_PERCENT: u64 = 97;
+pub(crate) const LAST_RESORT_LIVE_PERCENT: u64 = 97;
 
 /// Admission control for writes and reservations.
-pub struct SpaceManager {
+pub(crate) struct SpaceManager {
     pub budget: Arc<DiskBudget>,
     pub reservations: Arc<Reservations>,
     pub waiter: Arc<SpaceWaiter>,
@@ -44,7 +44,7 @@ pub struct SpaceManager {
 }
 
 impl SpaceManager {
-    pub fn new(
+    pub(crate) fn new(
         budget: Arc<DiskBudget>,
         reservations: Arc<Reservations>,
         waiter: Arc<SpaceWaiter>,
@@ -58,7 +58,7 @@ impl SpaceManager {
     /// reserved for its range, and an overwrite can borrow what it is about to free. `is_retry` is set after a first
     /// failure, which may have come from a quota that the gauge does not see. `has_drawn` keeps a retry from being
     /// charged twice.
-    pub fn admit(&self, hint: WriteHint, len: u64, is_retry: bool, has_drawn: &Cell<bool>) -> Result<()> {
+    pub(crate) fn admit(&self, hint: WriteHint, len: u64, is_retry: bool, has_drawn: &Cell<bool>) -> Result<()> {
         if !is_retry {
             match self.budget.charge(len, SpaceClass::Writer) {
                 Err(Error::NoSpace) => {}
@@ -89,19 +89,19 @@ impl SpaceManager {
     }
 
     /// Fails unless `len` bytes of new data fit now.
-    pub fn check_free(&self, len: u64) -> Result<()> {
+    pub(crate) fn check_free(&self, len: u64) -> Result<()> {
         let check =
             || self.budget.with_eviction(len, SpaceClass::Writer, &|| self.budget.gauge.check(len, SpaceClass::Writer));
         check().or_else(|_| self.reservations.recount().and_then(|()| check()))
     }
 
     /// Bytes that GC may copy now.
-    pub fn copy_headroom(&self) -> Result<u64> {
+    pub(crate) fn copy_headroom(&self) -> Result<u64> {
         self.budget.gauge.headroom(SpaceClass::Gc)
     }
 
     /// Fails unless `len` bytes fit now, or will once GC has run.
-    pub fn check_space(&self, len: u64) -> Result<()> {
+    pub(crate) fn check_space(&self, len: u64) -> Result<()> {
         let Err(error) = self.check_free(len) else { return Ok(()) };
         // A disk that garbage has filled is not full: the caller may borrow what GC is about to free.
         let is_freed_soon = self.signal.request_space()
@@ -113,7 +113,7 @@ impl SpaceManager {
 
     /// Sets `len` bytes aside for a zone, waiting for GC if that can help. Hold the result until the extents are
     /// committed.
-    pub fn reserve(&self, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
+    pub(crate) fn reserve(&self, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
         let mut wait = WaitState::without_policy();
         loop {
             match self.reservations.try_reserve(zone, len) {
@@ -133,7 +133,7 @@ impl SpaceManager {
     }
 
     /// The disk space available to content.
-    pub fn space(&self) -> Result<DiskSpace> {
+    pub(crate) fn space(&self) -> Result<DiskSpace> {
         self.reservations.recount()?;
         self.budget.gauge.space()
     }

@@ -84,7 +84,7 @@ impl Holding {
 }
 
 /// The reservations of all zones that have any.
-pub struct Reservations {
+pub(crate) struct Reservations {
     ctx: Arc<Context>,
     budget: Arc<DiskBudget>,
     zones: Arc<ZoneRegistry>,
@@ -93,7 +93,7 @@ pub struct Reservations {
 }
 
 impl Reservations {
-    pub fn new(
+    pub(crate) fn new(
         ctx: Arc<Context>,
         budget: Arc<DiskBudget>,
         zones: Arc<ZoneRegistry>,
@@ -103,7 +103,7 @@ impl Reservations {
     }
 
     /// Loads the reservations that a previous process made.
-    pub fn load(&self) -> Result<()> {
+    pub(crate) fn load(&self) -> Result<()> {
         let mut holdings = self.holdings.lock();
         let files = match self.ctx.disk.list(&self.ctx.layout.reserved) {
             Err(Error::NotFound) => Vec::new(),
@@ -127,7 +127,7 @@ impl Reservations {
     }
 
     /// Sets `len` more bytes aside for a zone, if they fit now.
-    pub fn try_reserve(self: &Arc<Self>, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
+    pub(super) fn try_reserve(self: &Arc<Self>, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
         self.ctx.check_writable()?;
         if len > 0 && self.budget.gauge.check(len, SpaceClass::Writer).is_err() {
             self.recount()?;
@@ -150,7 +150,7 @@ impl Reservations {
     /// Takes the space for a write of `len` reserved bytes from the zone's placeholder. Returns whether it had enough.
     /// Little more than that is freed, because other programs can take it. With `len` 0, frees more of the margin, for
     /// a write that has drawn its bytes and still did not fit.
-    pub fn draw(&self, zone: &dyn Zone, len: u64) -> Result<bool> {
+    pub(super) fn draw(&self, zone: &dyn Zone, len: u64) -> Result<bool> {
         let mut holdings = self.holdings.lock();
         let Some(holding) = holdings.get_mut(&zone.info().id) else { return Ok(false) };
         let (before, slack) = (holding.held_bytes, self.budget.gauge.margin_bytes() / 4);
@@ -166,7 +166,7 @@ impl Reservations {
     }
 
     /// Frees the space of reserved ranges that have been written, truncated, punched or deleted.
-    pub fn recount(&self) -> Result<()> {
+    pub(super) fn recount(&self) -> Result<()> {
         let mut holdings = self.holdings.lock();
         if holdings.is_empty() {
             return Ok(());
@@ -191,7 +191,7 @@ impl Reservations {
     }
 
     /// Periodic maintenance, run by GC: recounts, deletes unneeded placeholders and grows those that are too small.
-    pub fn maintain(&self) -> Result<()> {
+    pub(crate) fn maintain(&self) -> Result<()> {
         self.count_lost()?;
         self.recount()?;
         let mut holdings = self.holdings.lock();

@@ -58,7 +58,7 @@ pub enum WhenFull {
 
 /// What a blocked write is waiting for.
 #[derive(Clone, Copy)]
-pub enum WaitFor {
+pub(crate) enum WaitFor {
     /// Uploads, and whatever else is cheap to free.
     Uploads,
     /// Disk space, even if much must be copied to free a little.
@@ -78,11 +78,11 @@ pub struct ZoneBacklog {
 }
 
 /// Measures the [`ZoneBacklog`] when the disk is full.
-pub type ZoneBacklogCounter = Box<dyn Fn() -> ZoneBacklog + Send + Sync>;
+pub(crate) type ZoneBacklogCounter = Box<dyn Fn() -> ZoneBacklog + Send + Sync>;
 
 /// The state of one write across its retries.
 #[derive(Default)]
-pub struct WaitState {
+pub(crate) struct WaitState {
     /// Set for calls that fail on a full disk even with [`WhenFull::Wait`].
     ignores_policy: bool,
     waiter: Option<Waiter>,
@@ -99,13 +99,13 @@ pub struct WaitState {
 
 impl WaitState {
     /// A wait that ends when no space can be freed, regardless of the policy.
-    pub fn without_policy() -> WaitState {
+    pub(super) fn without_policy() -> WaitState {
         WaitState { ignores_policy: true, ..WaitState::default() }
     }
 }
 
 /// Holds the policy, and blocks writes while space is being freed.
-pub struct SpaceWaiter {
+pub(crate) struct SpaceWaiter {
     ctx: Arc<Context>,
     stores: Arc<StoreTable>,
     segments: Arc<SegmentTable>,
@@ -126,7 +126,7 @@ pub struct SpaceWaiter {
 }
 
 impl SpaceWaiter {
-    pub fn new(
+    pub(crate) fn new(
         ctx: Arc<Context>,
         stores: Arc<StoreTable>,
         segments: Arc<SegmentTable>,
@@ -152,27 +152,27 @@ impl SpaceWaiter {
         }
     }
 
-    pub fn set_zone_backlog_counter(&self, count: ZoneBacklogCounter) {
+    pub(crate) fn set_zone_backlog_counter(&self, count: ZoneBacklogCounter) {
         *self.zone_backlog.lock() = Some(count);
     }
 
-    pub fn zone_backlog(&self) -> ZoneBacklog {
+    pub(super) fn zone_backlog(&self) -> ZoneBacklog {
         self.zone_backlog.lock().as_ref().map(|count| count()).unwrap_or_default()
     }
 
     /// Counts a write, which may have turned older data into garbage.
-    pub fn count_write(&self) {
+    pub(crate) fn count_write(&self) {
         self.writes.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Sets the policy. It also applies to writes that are already waiting.
-    pub fn set_policy(&self, policy: DiskFullPolicy) {
+    pub(crate) fn set_policy(&self, policy: DiskFullPolicy) {
         self.backlog.store(policy.backlog_bytes.unwrap_or(u64::MAX), Ordering::Relaxed);
         self.waits.store(policy.when_full == WhenFull::Wait, Ordering::Relaxed);
     }
 
     /// The policy in effect.
-    pub fn policy(&self) -> DiskFullPolicy {
+    pub(crate) fn policy(&self) -> DiskFullPolicy {
         let backlog = self.backlog.load(Ordering::Relaxed);
         let waits = self.waits.load(Ordering::Relaxed);
         DiskFullPolicy {
@@ -183,7 +183,7 @@ impl SpaceWaiter {
 
     /// Fails if `len` more bytes for a remote store would exceed the backlog limit. An empty backlog always admits one
     /// write, however low the limit.
-    pub fn check_backlog(&self, store: StoreId, len: u64) -> Result<()> {
+    pub(crate) fn check_backlog(&self, store: StoreId, len: u64) -> Result<()> {
         let most = self.backlog.load(Ordering::Relaxed);
         if most == u64::MAX || !self.stores.is_remote_store(store) {
             return Ok(());
@@ -193,7 +193,7 @@ impl SpaceWaiter {
     }
 
     /// Waits after a write failed with `full`. Returns `Ok` when a retry is worthwhile, and `full` when it is not.
-    pub fn wait(&self, wait: &mut WaitState, wanted: WaitFor, full: Error) -> Result<()> {
+    pub(crate) fn wait(&self, wait: &mut WaitState, wanted: WaitFor, full: Error) -> Result<()> {
         if is_cancelled() {
             return Err(Error::Interrupted);
         }
@@ -258,7 +258,7 @@ impl SpaceWaiter {
     }
 
     /// A value that changes after any operation that can create garbage.
-    pub fn changes(&self) -> Changes {
+    pub(crate) fn changes(&self) -> Changes {
         Changes {
             writes: self.writes.load(Ordering::Relaxed),
             allocated_bytes: self.zones.allocated_bytes(),
@@ -318,7 +318,7 @@ impl SpaceWaiter {
     }
 
     /// Dead bytes in local blobs that are less than `percent` live.
-    pub fn garbage_bytes(&self, percent: u64) -> Result<u64> {
+    pub(super) fn garbage_bytes(&self, percent: u64) -> Result<u64> {
         let known = known_blobs_exactly(&self.zones.all(), percent)?;
         let local = known.iter().filter(|(id, _)| is_own(self.ctx.config.writer, **id) && !self.stores.is_remote(**id));
         Ok(local.filter(|(_, blob)| blob.is_below(percent)).map(|(_, blob)| blob.len.saturating_sub(blob.live)).sum())

@@ -22,31 +22,31 @@ pub(crate) struct Orphans {
 
 /// The zones that the store was recovered with; empty until then.
 #[derive(Default)]
-pub struct ZoneRegistry(RwLock<WeakZoneSet>);
+pub(crate) struct ZoneRegistry(RwLock<WeakZoneSet>);
 
 impl ZoneRegistry {
     /// Follows `set` from now on, without keeping its zones alive.
-    pub fn register(&self, set: &ZoneSet) {
+    pub(crate) fn register(&self, set: &ZoneSet) {
         *self.0.write() = set.downgrade();
     }
 
     /// The zones that are open.
-    pub fn all(&self) -> Vec<Arc<dyn Zone>> {
+    pub(super) fn all(&self) -> Vec<Arc<dyn Zone>> {
         self.0.read().all()
     }
 
     /// Whether any zone is not open.
-    pub fn has_closed(&self) -> bool {
+    pub(super) fn has_closed(&self) -> bool {
         self.0.read().holds_anything()
     }
 
     /// Bytes of all files in all zones.
-    pub fn allocated_bytes(&self) -> u64 {
+    pub(super) fn allocated_bytes(&self) -> u64 {
         self.all().iter().filter_map(|zone| zone.usage().ok()).fold(0, |sum, usage| sum.wrapping_add(usage.allocated))
     }
 
     /// Lists deleted files that still hold space.
-    pub fn orphans(&self) -> Result<Orphans> {
+    pub(super) fn orphans(&self) -> Result<Orphans> {
         let mut found = Orphans::default();
         for zone in self.all() {
             for ino in orphans(&*zone, Ino(0), MAX_ORPHANS)? {

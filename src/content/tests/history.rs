@@ -19,12 +19,12 @@ impl Rig {
         Rig { zone, ..self.clone() }
     }
 
-    pub fn propose(&self, op: HistoryOp) -> u64 {
+    pub(crate) fn propose(&self, op: HistoryOp) -> u64 {
         self.zone.propose(&op.into()).unwrap().count
     }
 
     /// Takes a snapshot, and completes the name index.
-    pub fn snapshot(&self, dir: Ino, name: &str) -> SnapshotPoint {
+    pub(crate) fn snapshot(&self, dir: Ino, name: &str) -> SnapshotPoint {
         let (kind, created) = (SnapshotKind::Manual, self.zone.now());
         let new = NewSnapshot { dir, name: name.into(), kind, path: Vec::new(), created, expires: None, hold: None };
         self.propose(HistoryOp::CreateSnapshot(new));
@@ -33,17 +33,17 @@ impl Rig {
     }
 
     /// Opens a snapshot.
-    pub fn at(&self, point: SnapshotPoint) -> Rig {
+    pub(crate) fn at(&self, point: SnapshotPoint) -> Rig {
         self.showing(Arc::new(SnapshotZone::open(self.zone.clone(), point).unwrap()))
     }
 
     /// Creates a branch of one of this zone's snapshots.
-    pub fn branch(&self, id: u64, name: &str, base: SnapshotPoint) -> Rig {
+    pub(crate) fn branch(&self, id: u64, name: &str, base: SnapshotPoint) -> Rig {
         self.branch_of((self, BranchParent::Host, 1), id, name, base)
     }
 
     /// Creates a branch of a snapshot of `parent`, with a given depth.
-    pub fn branch_of(&self, parent: (&Rig, BranchParent, u32), id: u64, name: &str, base: SnapshotPoint) -> Rig {
+    pub(crate) fn branch_of(&self, parent: (&Rig, BranchParent, u32), id: u64, name: &str, base: SnapshotPoint) -> Rig {
         let (id, (of, parent, depth)) = (BranchId(id), parent);
         of.propose(HistoryOp::SetHold {
             id: base.id,
@@ -59,20 +59,20 @@ impl Rig {
     }
 
     /// Removes a branch and deletes its records.
-    pub fn remove_branch(&self, id: u64) {
+    pub(crate) fn remove_branch(&self, id: u64) {
         let record = read(&*self.zone, |state| history::branch(state, BranchId(id))).unwrap().unwrap();
         self.propose(HistoryOp::PutBranch(Branch { role: BranchRole::Removed, ..record }));
         while self.propose(HistoryOp::SweepBranch { id: BranchId(id), budget: 10 }) > 0 {}
     }
 
     /// Removes a snapshot and prunes the history.
-    pub fn remove_snapshot(&self, point: SnapshotPoint) {
+    pub(crate) fn remove_snapshot(&self, point: SnapshotPoint) {
         self.propose(HistoryOp::RemoveSnapshot { id: point.id, force: true });
         self.prune();
     }
 
     /// Deletes the saved values that no snapshot needs.
-    pub fn prune(&self) {
+    pub(crate) fn prune(&self) {
         visit_saved_values(&*self.zone, (None, SnapshotId(0)), &mut |values| {
             let unneeded = values.iter().filter(|value| value.needed_by.is_empty());
             self.propose(HistoryOp::Prune { keys: unneeded.map(|value| Bytes::copy_from_slice(&value.key)).collect() });

@@ -1,15 +1,15 @@
 //! Seeded random data for tests, so that a failure can be reproduced.
 
-pub use fastrand::Rng;
+pub(crate) use fastrand::Rng;
 use proptest::test_runner::Config;
 
 /// The seeds of an expensive test: `count` of them with `NEXUS_TEST_FULL`, and otherwise a third.
-pub fn seeds(count: u64) -> std::ops::Range<u64> {
+pub(super) fn seeds(count: u64) -> std::ops::Range<u64> {
     0..if std::env::var_os("NEXUS_TEST_FULL").is_some() { count } else { count.div_ceil(3) }
 }
 
 /// Random byte strings.
-pub trait RandomBytes {
+pub(crate) trait RandomBytes {
     /// Exactly `len` random bytes.
     fn bytes(&mut self, len: usize) -> Vec<u8>;
 
@@ -31,6 +31,6 @@ impl RandomBytes for Rng {
 }
 
 /// The settings of this crate's property tests.
-pub fn proptest_config() -> Config {
+pub(crate) fn proptest_config() -> Config {
     Config { cases: 256, failure_persistence: None, ..Config::default() }
 }

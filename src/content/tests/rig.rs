@@ -23,10 +23,10 @@ use crate::{ContentConfig, Finding, Progress, ReclaimConfig, Reclaimer, SegmentS
 
 /// A clock that advances only when a test moves it.
 #[derive(Default)]
-pub struct TestClock(AtomicI64);
+pub(crate) struct TestClock(AtomicI64);
 
 impl TestClock {
-    pub fn advance_ms(&self, ms: i64) {
+    pub(crate) fn advance_ms(&self, ms: i64) {
         self.0.fetch_add(ms, Ordering::SeqCst);
     }
 }
@@ -39,7 +39,7 @@ impl Clock for TestClock {
 }
 
 /// Sizes small enough for tests to reach every limit.
-pub fn small() -> ContentConfig {
+pub(super) fn small() -> ContentConfig {
     ContentConfig {
         writer: 0xabc,
         segment_bytes: 64 << 10,
@@ -55,14 +55,14 @@ pub fn small() -> ContentConfig {
     }
 }
 
-pub fn eager() -> ReclaimConfig {
+pub(super) fn eager() -> ReclaimConfig {
     ReclaimConfig { idle_seal_bytes: 1, drop_grace_ms: 0, moves_per_command: 5, ..ReclaimConfig::default() }
 }
 
-pub const ROOT: &str = "/vol";
+pub(crate) const ROOT: &str = "/vol";
 
 #[derive(Clone)]
-pub struct Rig {
+pub(crate) struct Rig {
     pub disk: SimDisk,
     pub clock: Arc<TestClock>,
     pub metadata: Metadata,
@@ -74,7 +74,7 @@ pub struct Rig {
 
 /// Where the metadata is.
 #[derive(Clone)]
-pub enum Metadata {
+pub(crate) enum Metadata {
     /// In memory, where it survives a simulated kill.
     Memory(MemoryMetastore),
     /// On the same disk, in a WAL and a redb file.
@@ -83,7 +83,7 @@ pub enum Metadata {
     LoggedReadOnly,
 }
 
-pub fn memory() -> Metadata {
+pub(super) fn memory() -> Metadata {
     Metadata::Memory(MemoryMetastore::new())
 }
 
@@ -116,16 +116,21 @@ fn logged_zone(
 }
 
 impl Rig {
-    pub fn new() -> Rig {
+    pub(crate) fn new() -> Rig {
         Rig::open(SimDisk::new(), memory(), small()).unwrap()
     }
 
-    pub fn open(disk: SimDisk, metadata: Metadata, config: ContentConfig) -> Result<Rig> {
+    pub(super) fn open(disk: SimDisk, metadata: Metadata, config: ContentConfig) -> Result<Rig> {
         let blobs = Arc::new(LocalDiskStore::open(Arc::new(disk.clone()), &Path::new(ROOT).join("blobs"))?);
         Rig::over(disk, metadata, blobs, config)
     }
 
-    pub fn over(disk: SimDisk, metadata: Metadata, blobs: Arc<dyn ObjectStore>, config: ContentConfig) -> Result<Rig> {
+    pub(super) fn over(
+        disk: SimDisk,
+        metadata: Metadata,
+        blobs: Arc<dyn ObjectStore>,
+        config: ContentConfig,
+    ) -> Result<Rig> {
         let clock = Arc::new(TestClock::default());
         let store = SegmentStore::open(Arc::new(disk.clone()), blobs, clock.clone(), Path::new(ROOT), config.clone())?;
         let zone: Arc<dyn Zone> = match &metadata {
@@ -143,11 +148,11 @@ impl Rig {
     }
 
     /// Reopens the volume as if the process had been killed.
-    pub fn killed(&self) -> Result<Rig> {
+    pub(super) fn killed(&self) -> Result<Rig> {
         Rig::open(self.disk.fork(), self.metadata.clone(), self.config.clone())
     }
 
-    pub fn create(&self) -> Result<Ino> {
+    pub(crate) fn create(&self) -> Result<Ino> {
         let ino = self.zone.allocate_ino()?;
         let name = format!("f{}", ino.0).into_bytes().as_slice().into();
         let (parent, kind, now) = (Ino::ROOT, NewKind::Regular, self.clock.now());
@@ -155,7 +160,7 @@ impl Rig {
         Ok(ino)
     }
 
-    pub fn write(&self, ino: Ino, offset: u64, data: &[u8]) -> Result<()> {
+    pub(crate) fn write(&self, ino: Ino, offset: u64, data: &[u8]) -> Result<()> {
         let size = self.zone.inode(ino)?.ok_or(Error::Stale)?.size;
         let staged = self
             .store
@@ -172,19 +177,19 @@ impl Rig {
         Ok(())
     }
 
-    pub fn truncate(&self, ino: Ino, size: u64) -> Result<()> {
+    pub(crate) fn truncate(&self, ino: Ino, size: u64) -> Result<()> {
         let change = AttrChange { size: Some(size), ..AttrChange::default() };
         self.zone.propose(&Command::SetAttr { ino, change, now: self.clock.now() })?;
         Ok(())
     }
 
-    pub fn clone_range(&self, from: Ino, from_offset: u64, to: Ino, to_offset: u64, len: u64) -> Result<()> {
+    pub(crate) fn clone_range(&self, from: Ino, from_offset: u64, to: Ino, to_offset: u64, len: u64) -> Result<()> {
         let now = self.clock.now();
         self.zone.propose(&Command::Clone { from, from_offset, to, to_offset, len, kill_privileges: false, now })?;
         Ok(())
     }
 
-    pub fn unlink(&self, ino: Ino) -> Result<()> {
+    pub(crate) fn unlink(&self, ino: Ino) -> Result<()> {
         let name = format!("f{}", ino.0).into_bytes().as_slice().into();
         let now = self.clock.now();
         self.zone.propose(&Command::Unlink { parent: Ino::ROOT, name, keep: false, now })?;
@@ -192,7 +197,7 @@ impl Rig {
         Ok(())
     }
 
-    pub fn extents(&self, ino: Ino) -> Result<Vec<(u64, Extent)>> {
+    pub(crate) fn extents(&self, ino: Ino) -> Result<Vec<(u64, Extent)>> {
         let mut found = Vec::new();
         self.zone.read(&mut |state| {
             found = machine::extents(state, ino, 0, u64::MAX, usize::MAX)?;
@@ -202,7 +207,7 @@ impl Rig {
     }
 
     /// Reads a whole file, retrying if a blob is deleted during the read.
-    pub fn read(&self, ino: Ino) -> Result<Vec<u8>> {
+    pub(crate) fn read(&self, ino: Ino) -> Result<Vec<u8>> {
         for _ in 0..100 {
             let mut inode = None;
             let mut extents = Vec::new();
@@ -231,16 +236,16 @@ impl Rig {
     }
 
     /// The bytes of one extent.
-    pub fn store_read(&self, extent: &Extent, out: &mut [u8]) {
+    pub(crate) fn store_read(&self, extent: &Extent, out: &mut [u8]) {
         self.store.read(extent.blob, extent.blob_offset, out).unwrap();
     }
 
-    pub fn blobs(&self) -> BTreeMap<BlobId, Blob> {
+    pub(crate) fn blobs(&self) -> BTreeMap<BlobId, Blob> {
         member_blobs(&*self.zone).unwrap()
     }
 
     /// Runs GC passes until there is no work left.
-    pub fn collect(&self) -> Result<Progress> {
+    pub(crate) fn collect(&self) -> Result<Progress> {
         let mut sum = Progress::default();
         for _ in 0..100 {
             self.clock.advance_ms(1_000_000);
@@ -258,19 +263,19 @@ impl Rig {
         panic!("GC never finishes: {sum:?}");
     }
 
-    pub fn findings(&self, deep: bool) -> Vec<Finding> {
+    pub(crate) fn findings(&self, deep: bool) -> Vec<Finding> {
         let mut findings = Vec::new();
         check(&*self.zone, &self.store, deep, &mut |finding| findings.push(finding)).unwrap();
         findings
     }
 
-    pub fn assert_consistent(&self, context: &str) {
+    pub(crate) fn assert_consistent(&self, context: &str) {
         let damage: Vec<_> = self.findings(true).into_iter().filter(|f| f.severity == Severity::Damage).collect();
         assert!(damage.is_empty(), "{context}: {damage:?}");
     }
 
     /// The paths of all segment, blob and checksum files.
-    pub fn content_files(&self) -> Vec<PathBuf> {
+    pub(crate) fn content_files(&self) -> Vec<PathBuf> {
         let files = self.disk.files().into_iter().map(|(path, _)| path);
         files
             .filter(|path| {
@@ -282,12 +287,12 @@ impl Rig {
 
 /// What the files should hold.
 #[derive(Clone, Default, PartialEq)]
-pub struct Model {
+pub(crate) struct Model {
     pub files: BTreeMap<Ino, Vec<u8>>,
 }
 
 impl Model {
-    pub fn write(&mut self, ino: Ino, offset: u64, data: &[u8]) {
+    pub(super) fn write(&mut self, ino: Ino, offset: u64, data: &[u8]) {
         let file = self.files.entry(ino).or_default();
         let end = offset as usize + data.len();
         if file.len() < end {
@@ -296,7 +301,7 @@ impl Model {
         file[offset as usize..end].copy_from_slice(data);
     }
 
-    pub fn assert_same(&self, rig: &Rig, context: &str) {
+    pub(super) fn assert_same(&self, rig: &Rig, context: &str) {
         for (ino, expected) in &self.files {
             let content = rig.read(*ino).unwrap_or_else(|error| panic!("{context}: inode {ino}: {error}"));
             assert_eq!(content.len(), expected.len(), "{context}: length of inode {ino}");
@@ -307,7 +312,7 @@ impl Model {
     }
 
     /// Applies a random change to both the volume and the model. On error the model is unchanged.
-    pub fn step(&mut self, rig: &Rig, random: &mut Rng) -> Result<()> {
+    pub(super) fn step(&mut self, rig: &Rig, random: &mut Rng) -> Result<()> {
         let inos: Vec<_> = self.files.keys().copied().collect();
         let pick = |random: &mut Rng| inos.get(random.u64(..inos.len().max(1) as u64) as usize).copied();
         match (random.u64(..20), pick(random)) {

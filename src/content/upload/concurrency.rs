@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// Concurrency while uploads finish within [`FAST_UPLOAD`].
-pub const MAX_CONCURRENCY: usize = 12;
+pub(crate) const MAX_CONCURRENCY: usize = 12;
 /// Concurrency while they take longer.
 const SLOW_CONCURRENCY: usize = 3;
 /// Concurrency until the first measurement. With twelve uploads sharing 1 Mbit/s, some stall long enough to time out.
@@ -17,7 +17,7 @@ const FAST_UPLOAD: Duration = Duration::from_secs(4);
 const MIN_SAMPLE_BYTES: u64 = 4 << 20;
 
 /// The adaptive upload concurrency of one store.
-pub struct UploadConcurrency(AtomicUsize);
+pub(crate) struct UploadConcurrency(AtomicUsize);
 
 impl Default for UploadConcurrency {
     fn default() -> UploadConcurrency {
@@ -27,12 +27,12 @@ impl Default for UploadConcurrency {
 
 impl UploadConcurrency {
     /// The current limit.
-    pub fn get(&self) -> usize {
+    pub(crate) fn get(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 
     /// Records an upload's size and duration. `bytes` is 0 if it failed.
-    pub fn record(&self, bytes: u64, took: Duration) {
+    pub(super) fn record(&self, bytes: u64, took: Duration) {
         if took >= FAST_UPLOAD || bytes >= MIN_SAMPLE_BYTES {
             self.0.store(if took < FAST_UPLOAD { MAX_CONCURRENCY } else { SLOW_CONCURRENCY }, Ordering::Relaxed);
         }

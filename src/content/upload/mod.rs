@@ -25,7 +25,7 @@ use crate::upload::seal::Sealer;
 const EXTENTS: usize = 1 << 16;
 
 /// Uploads segments on demand.
-pub struct Uploader {
+pub(crate) struct Uploader {
     stores: Arc<StoreTable>,
     segments: Arc<SegmentTable>,
     sealer: Arc<Sealer>,
@@ -33,7 +33,7 @@ pub struct Uploader {
 }
 
 impl Uploader {
-    pub fn new(
+    pub(crate) fn new(
         stores: Arc<StoreTable>,
         segments: Arc<SegmentTable>,
         sealer: Arc<Sealer>,
@@ -44,13 +44,13 @@ impl Uploader {
 
     /// Uploads `blobs` and waits for them. If the caller is killed, the upload continues on its own thread: other
     /// callers may be waiting for the same blobs, and a request to a store must not be left half done.
-    pub fn upload(self: &Arc<Self>, blobs: &[BlobId]) -> Result<()> {
+    pub(crate) fn upload(self: &Arc<Self>, blobs: &[BlobId]) -> Result<()> {
         let (this, blobs) = (Arc::clone(self), blobs.to_vec());
         run_detached(move || this.upload_blobs(&blobs)).unwrap_or(Err(Error::Interrupted))
     }
 
     /// See [`crate::SegmentStore::flush_files`].
-    pub fn flush_files(self: &Arc<Self>, zone: &dyn Zone, inos: &[Ino], mark: u64, send: bool) -> Result<u64> {
+    pub(crate) fn flush_files(self: &Arc<Self>, zone: &dyn Zone, inos: &[Ino], mark: u64, send: bool) -> Result<u64> {
         let mut pending: BTreeMap<BlobId, u64> = BTreeMap::new();
         for ino in inos {
             // Extents beyond the limit are counted by a later call, once these are uploaded.

@@ -24,7 +24,7 @@ use crate::upload::progress::UploadProgress;
 const MIN_PUNCH_BYTES: u64 = 64 << 10;
 
 /// Moves segments into their stores.
-pub struct Sealer {
+pub(crate) struct Sealer {
     ctx: Arc<Context>,
     stores: Arc<StoreTable>,
     segments: Arc<SegmentTable>,
@@ -34,7 +34,7 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    pub fn new(
+    pub(crate) fn new(
         ctx: Arc<Context>,
         stores: Arc<StoreTable>,
         segments: Arc<SegmentTable>,
@@ -51,7 +51,7 @@ impl Sealer {
     /// The order is: the checksums become durable, the store receives the blob, and only then may the caller update the
     /// metadata. For a local store the data is synced first. Data for a remote store need never reach this disk: if
     /// power fails before the upload completes, unsynced data is lost and the rest is uploaded again.
-    pub fn seal(&self, blob: BlobId) -> Result<u64> {
+    pub(crate) fn seal(&self, blob: BlobId) -> Result<u64> {
         self.ctx.poison.check()?;
         let segment = self.segments.get(blob).ok_or(Error::NotFound)?;
         if !segment.is_settled() {
@@ -61,7 +61,7 @@ impl Sealer {
     }
 
     /// Seals a closed segment that only the caller still uses. See [`Sealer::seal`].
-    pub fn seal_closed(&self, segment: &Arc<Segment>) -> Result<u64> {
+    pub(crate) fn seal_closed(&self, segment: &Arc<Segment>) -> Result<u64> {
         let blob = segment.id();
         let store = self.stores.of(blob)?;
         // Its checksums would be computed over the wrong data.

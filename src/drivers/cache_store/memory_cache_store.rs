@@ -45,7 +45,8 @@ impl MemoryCacheStore {
     }
 
     /// The bytes that the entries currently use.
-    pub fn used_bytes(&self) -> usize {
+    #[cfg(test)]
+    fn used_bytes(&self) -> usize {
         self.values.lock().bytes
     }
 }

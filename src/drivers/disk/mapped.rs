@@ -12,7 +12,7 @@ const MIN_MAPPED_BYTES: usize = 1 << 20;
 ///
 /// A mapping cannot return an error, so all pages are populated here (Linux 5.14), where an error is reported. SIGBUS
 /// is then only possible if a page is evicted and the device fails before it is read again.
-pub fn map(file: &File, len: usize) -> Option<Bytes> {
+pub(crate) fn map(file: &File, len: usize) -> Option<Bytes> {
     if len < MIN_MAPPED_BYTES || file.metadata().ok()?.len() < len as u64 {
         return None;
     }

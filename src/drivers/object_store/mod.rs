@@ -29,5 +29,5 @@ pub use prefetcher::{ObjectPrefetcher, ObjectReader, Ranges};
 pub use store_limits::StoreLimits;
 pub use transfer::{StoreMemory, TransferMemory};
 #[cfg(feature = "codec")]
-pub use transform::{Compression, Key, KeyRing, TransformStore};
+pub use transform::{Compression, KeyRing, TransformStore};
 pub use url::{Provider, StoreUrl};

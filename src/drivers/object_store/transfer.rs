@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use parking_lot::Mutex;
 
 /// The limit for a store that does not share one.
-pub const TRANSFER_BYTES: u64 = 32 << 20;
+pub(super) const TRANSFER_BYTES: u64 = 32 << 20;
 
 /// A memory limit and its current use.
 ///
@@ -34,7 +34,7 @@ pub struct StoreMemory {
 
 /// Memory reserved for an upload, released on drop.
 #[derive(Debug)]
-pub struct PartMemory {
+pub(crate) struct PartMemory {
     memory: Arc<StoreMemory>,
     bytes: u64,
 }
@@ -79,7 +79,8 @@ impl TransferMemory {
     }
 
     /// The bytes currently reserved.
-    pub fn held(&self) -> u64 {
+    #[cfg(test)]
+    pub(super) fn held(&self) -> u64 {
         self.ledger.lock().total.sum()
     }
 
@@ -135,22 +136,23 @@ impl Ledger {
 
 impl StoreMemory {
     /// The only share of a new limit of the default size.
-    pub fn alone() -> Arc<StoreMemory> {
+    pub(super) fn alone() -> Arc<StoreMemory> {
         TransferMemory::new(TRANSFER_BYTES).share()
     }
 
     /// The most bytes that this store may reserve.
-    pub fn most(&self) -> u64 {
+    pub(super) fn most(&self) -> u64 {
         self.all.ledger.lock().most(self.all.limit)
     }
 
     /// The bytes currently reserved by all stores together.
-    pub fn held(&self) -> u64 {
+    #[cfg(test)]
+    pub(super) fn held(&self) -> u64 {
         self.all.held()
     }
 
     /// Waits for memory for an upload. Each store's uploads are served in FIFO order.
-    pub async fn take_part(self: &Arc<Self>, bytes: u64) -> PartMemory {
+    pub(super) async fn take_part(self: &Arc<Self>, bytes: u64) -> PartMemory {
         let mut ticket = None;
         poll_fn(|context| self.poll_part(bytes, &mut ticket, context)).await
     }
@@ -181,7 +183,7 @@ impl StoreMemory {
     }
 
     /// Reserves memory for a prefetch. Returns `false` if there is not enough.
-    pub fn take_ahead(&self, bytes: u64) -> bool {
+    pub(super) fn take_ahead(&self, bytes: u64) -> bool {
         let mut ledger = self.all.ledger.lock();
         let fits = ledger.may_prefetch(self.store, bytes, self.all.limit);
         if fits {
@@ -191,7 +193,7 @@ impl StoreMemory {
     }
 
     /// Releases memory that [`StoreMemory::take_ahead`] reserved.
-    pub fn give_ahead(&self, bytes: u64) {
+    pub(super) fn give_ahead(&self, bytes: u64) {
         self.all.give(|ledger| ledger.change(self.store, |held| held.ahead = held.ahead.saturating_sub(bytes)));
     }
 }

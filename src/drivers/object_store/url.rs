@@ -32,7 +32,7 @@ pub struct StoreUrl {
 
 impl Provider {
     /// The URL scheme.
-    pub fn scheme(self) -> &'static str {
+    fn scheme(self) -> &'static str {
         match self {
             Provider::S3 => "s3",
             Provider::Gcs => "gs",
@@ -64,7 +64,7 @@ impl StoreUrl {
     }
 
     /// The most objects that the client library deletes in one request.
-    pub fn deletes_at_once(&self) -> usize {
+    pub(super) fn deletes_at_once(&self) -> usize {
         match self.provider {
             Provider::S3 => 1000,
             Provider::Azure => 256,

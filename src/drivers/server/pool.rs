@@ -14,7 +14,7 @@ const MAX_IDLE: Duration = Duration::from_secs(30);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Why a request failed.
-pub enum Failure {
+pub(crate) enum Failure {
     /// The request was rejected, and the connection is still usable.
     Rejected(Error),
     /// The connection broke, for this reason.
@@ -30,10 +30,10 @@ impl From<Error> for Failure {
 }
 
 /// The result of a request on one connection.
-pub type Attempt<T> = std::result::Result<T, Failure>;
+pub(crate) type Attempt<T> = std::result::Result<T, Failure>;
 
 /// Connections of type `C` to one server.
-pub struct Pool<C> {
+pub(crate) struct Pool<C> {
     /// The server, as errors call it.
     name: String,
     capacity: usize,
@@ -56,21 +56,21 @@ struct Outage {
 }
 
 /// The use of one connection, which returns to the pool on drop unless it has broken.
-pub struct Lease<'a, C> {
+pub(crate) struct Lease<'a, C> {
     pool: &'a Pool<C>,
     connection: Option<C>,
 }
 
 impl<C> Pool<C> {
     /// Creates a pool of at most `capacity` connections.
-    pub fn new(name: String, capacity: usize, timeout: Duration) -> Pool<C> {
+    pub(crate) fn new(name: String, capacity: usize, timeout: Duration) -> Pool<C> {
         let state = Mutex::new(State { idle: Vec::new(), leased: 0, outage: None });
         Pool { name, capacity, timeout, state, changed: Condvar::new() }
     }
 
     /// Leases a connection and sends a first request on it. If an idle connection turns out to be broken, the request is
     /// repeated on a new one, so it must be safe to repeat.
-    pub fn lease<T>(
+    pub(crate) fn lease<T>(
         &self,
         connect: impl FnOnce() -> Attempt<C>,
         request: impl Fn(&mut C) -> Attempt<T>,
@@ -135,7 +135,7 @@ impl<C> Pool<C> {
 impl<C> Lease<'_, C> {
     /// Sends a further request on the same connection.
     #[cfg(feature = "postgres")]
-    pub fn request<T>(&mut self, request: impl FnOnce(&mut C) -> Attempt<T>) -> Result<T> {
+    pub(crate) fn request<T>(&mut self, request: impl FnOnce(&mut C) -> Attempt<T>) -> Result<T> {
         let start = Instant::now();
         let connection = self.connection.as_mut().ok_or_else(|| self.pool.unavailable("the connection was lost"))?;
         let result = request(connection);

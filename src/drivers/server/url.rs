@@ -9,7 +9,7 @@ pub struct ServerUrl(String);
 
 impl ServerUrl {
     /// The scheme, in lower case.
-    pub fn scheme(&self) -> &str {
+    fn scheme(&self) -> &str {
         self.0.split_once("://").map_or("", |(scheme, _)| scheme)
     }
 
@@ -19,7 +19,7 @@ impl ServerUrl {
     }
 
     /// Removes every parameter called `name`, and returns the decoded value of the last one.
-    pub fn take_parameter(&mut self, name: &str) -> Option<String> {
+    pub(crate) fn take_parameter(&mut self, name: &str) -> Option<String> {
         let (base, query) = self.0.split_once('?')?;
         let (taken, kept): (Vec<&str>, Vec<&str>) =
             query.split('&').partition(|pair| pair.split_once('=').is_some_and(|(key, _)| key == name));

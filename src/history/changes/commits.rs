@@ -32,7 +32,6 @@ use crate::{SnapshotManager, names};
 
 /// A line of commits that was made in a branch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BranchCommits {
     /// The git directory in the branch's parent, such as `.git`, from the top directory.
     pub repository: PathBuf,
@@ -46,7 +45,6 @@ pub struct BranchCommits {
 
 /// The result of copying a branch's commits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CommitsReport {
     /// The refs, including those that were up to date.
     pub refs: Vec<BranchCommits>,

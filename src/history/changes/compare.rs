@@ -4,36 +4,36 @@ use nexus_kernel::model::{Extent, FileKind, Inode};
 use nexus_kernel::{BlobId, Error, Ino, Result};
 
 use super::view::View;
-pub use crate::rules::attributes::Attributes;
+pub(crate) use crate::rules::attributes::Attributes;
 
 /// How many bytes are compared at a time.
 const CHUNK_BYTES: u64 = 256 << 10;
 
 /// A file on one side.
 #[derive(Clone, Copy)]
-pub struct Version<'a> {
+pub(crate) struct Version<'a> {
     pub view: &'a View,
     pub ino: Ino,
     pub inode: &'a Inode,
 }
 
 impl Version<'_> {
-    pub fn attributes(self) -> Result<Attributes> {
+    pub(super) fn attributes(self) -> Result<Attributes> {
         let Inode { mode, uid, gid, .. } = *self.inode;
         Ok(Attributes { mode, uid, gid, xattrs: self.view.xattrs(self.ino)? })
     }
 
-    pub fn text(self) -> Result<Option<Vec<u8>>> {
+    pub(super) fn text(self) -> Result<Option<Vec<u8>>> {
         self.view.text(self.ino, self.inode)
     }
 
     /// Returns whether the files agree in type, content and attributes. Times do not count.
-    pub fn is_same(self, other: Version<'_>) -> Result<bool> {
+    pub(super) fn is_same(self, other: Version<'_>) -> Result<bool> {
         Ok(self.attributes()? == other.attributes()? && self.has_same_content(other)?)
     }
 
     /// Returns whether the files have the same type, and the same bytes, link target or device number.
-    pub fn has_same_content(self, other: Version<'_>) -> Result<bool> {
+    pub(super) fn has_same_content(self, other: Version<'_>) -> Result<bool> {
         let compared = match self.inode.kind {
             kind if kind != other.inode.kind => Ok(false),
             FileKind::Regular if self.inode.size != other.inode.size => Ok(false),
@@ -83,7 +83,7 @@ fn run_at(extents: &[(u64, Extent)], offset: u64) -> Extent {
 
 /// Turns the failure to read content into `fallback`. A zone may have freed a merge base's content, and the member that
 /// has a file's may be away. The caller then treats the versions as different.
-pub fn if_readable<T>(result: Result<T>, fallback: T) -> Result<T> {
+pub(super) fn if_readable<T>(result: Result<T>, fallback: T) -> Result<T> {
     match result {
         Err(Error::Io(_) | Error::Unavailable(_) | Error::Corrupt(_) | Error::NotFound) => Ok(fallback),
         result => result,
@@ -91,11 +91,11 @@ pub fn if_readable<T>(result: Result<T>, fallback: T) -> Result<T> {
 }
 
 /// Returns whether two files are known to agree in type and content.
-pub fn has_same_content(a: Version<'_>, b: Version<'_>) -> Result<bool> {
+pub(super) fn has_same_content(a: Version<'_>, b: Version<'_>) -> Result<bool> {
     if a.ino == b.ino && a.inode == b.inode { Ok(true) } else { if_readable(a.has_same_content(b), false) }
 }
 
 /// Returns whether two files are known to agree in type, content and attributes.
-pub fn is_same(a: Version<'_>, b: Version<'_>) -> Result<bool> {
+pub(super) fn is_same(a: Version<'_>, b: Version<'_>) -> Result<bool> {
     Ok(a.ino == b.ino && a.inode == b.inode || a.attributes()? == b.attributes()? && has_same_content(a, b)?)
 }

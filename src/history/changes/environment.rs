@@ -12,7 +12,7 @@ use crate::rules::ignore::{Environment, Layer};
 
 /// Returns the zone around the directory `home`, which was once at `path`, with the branches that lead to it in the places
 /// of their own directories.
-pub fn around(manager: &SnapshotManager, timeline: &Timeline, home: Ino, path: &[u8]) -> Result<Environment> {
+pub(super) fn around(manager: &SnapshotManager, timeline: &Timeline, home: Ino, path: &[u8]) -> Result<Environment> {
     let mut tree = Environment::default();
     let mut next = Some((timeline.clone(), manager.catalog.place(timeline, home, path)?));
     while let Some((timeline, place)) = next.take() {

@@ -56,7 +56,7 @@ fn live_view(catalog: &Catalog, branch: &Timeline) -> View {
 }
 
 /// Names the files that were open when their client disappeared, unless they have been removed or replaced since.
-pub fn describe_abandoned(catalog: &Catalog, branch: &Timeline, mut files: BTreeSet<Ino>) -> Option<String> {
+pub(crate) fn describe_abandoned(catalog: &Catalog, branch: &Timeline, mut files: BTreeSet<Ino>) -> Option<String> {
     let view = live_view(catalog, branch);
     files.retain(|ino| !view.inode(*ino).is_ok_and(|inode| inode.is_none_or(|inode| inode.nlink == 0)));
     if files.is_empty() {
@@ -68,7 +68,7 @@ pub fn describe_abandoned(catalog: &Catalog, branch: &Timeline, mut files: BTree
 }
 
 /// Names those of `changes` that may be half written now.
-pub fn warnings(catalog: &Catalog, branch: &Timeline, changes: &[PathChange]) -> Vec<TypedNote> {
+pub(crate) fn warnings(catalog: &Catalog, branch: &Timeline, changes: &[PathChange]) -> Vec<TypedNote> {
     let Some((record, _)) = &branch.branch else { return Vec::new() };
     let table = &catalog.clients_of(record.id).open_files;
     let view = live_view(catalog, branch);
@@ -78,30 +78,30 @@ pub fn warnings(catalog: &Catalog, branch: &Timeline, changes: &[PathChange]) ->
 }
 
 /// The files that a merge takes with a warning. Most are logs, for which scripts do not expect a refusal.
-pub struct Suspects {
+pub(crate) struct Suspects {
     interrupted: BTreeSet<Ino>,
     /// Open for writing in a mount or run on this machine.
     local: BTreeSet<Ino>,
 }
 
 /// The suspects among some changes.
-pub struct Taken {
+pub(crate) struct Taken {
     pub warnings: Vec<TypedNote>,
     pub interrupted: BTreeSet<Ino>,
 }
 
 impl Suspects {
-    pub fn find(catalog: &Catalog, branch: &Timeline, table: &OpenFiles) -> Suspects {
+    pub(super) fn find(catalog: &Catalog, branch: &Timeline, table: &OpenFiles) -> Suspects {
         let local = catalog.front_end().written_files(branch.index).into_iter().map(FileId::ino).collect();
         Suspects { interrupted: table.interrupted(), local }
     }
 
-    pub fn add(&mut self, more: Suspects) {
+    pub(super) fn add(&mut self, more: Suspects) {
         self.interrupted.extend(more.interrupted);
         self.local.extend(more.local);
     }
 
-    pub fn among(&self, view: &View, changes: &[PathChange]) -> Taken {
+    pub(super) fn among(&self, view: &View, changes: &[PathChange]) -> Taken {
         let interrupted = changed_paths_of(view, &self.interrupted, changes).unwrap_or_default();
         let local = changed_paths_of(view, &self.local, changes).unwrap_or_default();
         let mut warnings = Vec::new();
@@ -118,14 +118,14 @@ impl Suspects {
 }
 
 /// The files of a merge that clients are writing.
-pub struct Unfinished {
+pub(crate) struct Unfinished {
     pub note: TypedNote,
     /// Only the principal that merges has them open.
     pub are_own: bool,
 }
 
 /// The files that were open while the snapshot of a merge was taken.
-pub struct OpenAtSnapshot<'a> {
+pub(crate) struct OpenAtSnapshot<'a> {
     pub files: BTreeSet<Ino>,
     pub table: &'a OpenFiles,
     pub branch: &'a Timeline,
@@ -133,7 +133,12 @@ pub struct OpenAtSnapshot<'a> {
 
 impl OpenAtSnapshot<'_> {
     /// Names those of `changes` that the snapshot may have only a part of. A file is whole if it was closed as it is there.
-    pub fn describe(&self, snapshot: &View, changes: &[PathChange], principal: &str) -> Result<Option<Unfinished>> {
+    pub(super) fn describe(
+        &self,
+        snapshot: &View,
+        changes: &[PathChange],
+        principal: &str,
+    ) -> Result<Option<Unfinished>> {
         let own = self.table.only_of(principal);
         let taken = changed_paths_of(snapshot, &self.files, changes)?;
         let still_open = self.table.await_close(&taken.values().copied().collect());

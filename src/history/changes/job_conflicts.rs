@@ -13,7 +13,7 @@ fn conflict(change: &Change) -> Conflict {
 }
 
 /// Returns the changes that would follow a rename of the live side, perhaps to a path that the job may not change.
-pub fn following_renames(plan: &Plan<'_>, delta: &Delta, base: &Tree, ours: &Tree) -> Result<Vec<Conflict>> {
+pub(super) fn following_renames(plan: &Plan<'_>, delta: &Delta, base: &Tree, ours: &Tree) -> Result<Vec<Conflict>> {
     let has_left = |path: &[u8]| -> Result<bool> {
         let Some((dir, name)) = path::ancestors(path).next() else { return Ok(false) };
         let exists = |tree: &Tree| {
@@ -36,7 +36,7 @@ pub fn following_renames(plan: &Plan<'_>, delta: &Delta, base: &Tree, ours: &Tre
 }
 
 /// Returns the changes that a merge would leave out, because a zone or bucket has been mounted over them.
-pub fn below_mount_points(unfiltered: &Delta, mount_points: &[Vec<u8>]) -> Vec<Conflict> {
+pub(super) fn below_mount_points(unfiltered: &Delta, mount_points: &[Vec<u8>]) -> Vec<Conflict> {
     let is_covered = |change: &&Change| mount_points.iter().any(|point| path::is_within(&change.entry().path, point));
     unfiltered.changes.iter().filter(is_covered).map(conflict).collect()
 }

@@ -14,13 +14,13 @@ use super::tree::{Entry, Slot, Tree};
 
 /// What decides first whether two entries are the same file.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Identity {
+pub(crate) enum Identity {
     Path,
     Inode,
 }
 
 /// Matches entries in one direction.
-pub struct Matcher<'a> {
+pub(crate) struct Matcher<'a> {
     from: &'a Tree,
     to: &'a Tree,
     identity: Identity,
@@ -34,13 +34,13 @@ pub struct Matcher<'a> {
 }
 
 /// The matchers for both directions between two trees.
-pub struct Matchers<'a> {
+pub(crate) struct Matchers<'a> {
     pub forward: Matcher<'a>,
     pub back: Matcher<'a>,
 }
 
 impl<'a> Matchers<'a> {
-    pub fn new(old: &'a Tree, new: &'a Tree, identity: Identity, follows: fn(Scope) -> bool) -> Matchers<'a> {
+    pub(super) fn new(old: &'a Tree, new: &'a Tree, identity: Identity, follows: fn(Scope) -> bool) -> Matchers<'a> {
         let matcher = |from: &'a Tree, to: &'a Tree| {
             let dirs = RefCell::new(HashMap::from([(from.root.ino, Some(to.root.clone()))]));
             Matcher { from, to, identity, follows, dirs, renames: RefCell::default(), paired: HashMap::new() }
@@ -49,23 +49,23 @@ impl<'a> Matchers<'a> {
     }
 
     /// Makes two files counterparts. Neither may have another.
-    pub fn pair(&mut self, old: &Entry, new: &Entry) {
+    pub(super) fn pair(&mut self, old: &Entry, new: &Entry) {
         self.forward.paired.insert(old.slot.clone(), new.clone());
         self.back.paired.insert(new.slot.clone(), old.clone());
     }
 
     /// Returns the new tree's counterpart of an old entry.
-    pub fn new_of(&self, old: &Entry) -> Result<Option<Entry>> {
+    pub(super) fn new_of(&self, old: &Entry) -> Result<Option<Entry>> {
         self.forward.counterpart(old, &self.back)
     }
 
     /// Returns the old tree's counterpart of a new entry.
-    pub fn old_of(&self, new: &Entry) -> Result<Option<Entry>> {
+    pub(super) fn old_of(&self, new: &Entry) -> Result<Option<Entry>> {
         self.back.counterpart(new, &self.forward)
     }
 
     /// Returns whether two counterparts have different slots. Entries do not move when a directory above them does.
-    pub fn is_moved(&self, old: &Entry, new: &Entry) -> Result<bool> {
+    pub(super) fn is_moved(&self, old: &Entry, new: &Entry) -> Result<bool> {
         if old.path == new.path && (self.forward.identity == Identity::Path || old.path.is_empty()) {
             return Ok(false);
         }
@@ -76,12 +76,12 @@ impl<'a> Matchers<'a> {
 
 impl Matcher<'_> {
     /// Returns the counterpart of an entry's directory.
-    pub fn parent(&self, entry: &Entry) -> Result<Option<Entry>> {
+    pub(super) fn parent(&self, entry: &Entry) -> Result<Option<Entry>> {
         self.dir(&self.from.parent(entry)?)
     }
 
     /// Returns whatever is in the slot that corresponds to an entry's.
-    pub fn in_slot(&self, entry: &Entry) -> Result<Option<Entry>> {
+    pub(super) fn in_slot(&self, entry: &Entry) -> Result<Option<Entry>> {
         self.parent(entry)?.map_or(Ok(None), |parent| self.to.lookup(&parent, &entry.slot.name))
     }
 

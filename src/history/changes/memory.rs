@@ -38,7 +38,7 @@ struct Limit {
 }
 
 /// Reports how many changes a comparison has found. Fails if that is more than this thread's [`Budget`] allows.
-pub fn count_changes(found: usize) -> Result<()> {
+pub(super) fn count_changes(found: usize) -> Result<()> {
     progress::report(Progress::Comparing(found));
     let limit = LIMIT.get();
     // Without a budget, nothing would stop the trimmer.
@@ -54,20 +54,20 @@ pub fn count_changes(found: usize) -> Result<()> {
 }
 
 /// Limits the comparisons of this thread. When it is dropped, it releases the allocator's free memory if it has lived long.
-pub struct Budget {
+pub(crate) struct Budget {
     began: Instant,
     outer: Limit,
 }
 
 impl Budget {
     /// Starts an operation on a volume with this memory limit.
-    pub fn of(memory_bytes: u64) -> Budget {
+    pub(super) fn of(memory_bytes: u64) -> Budget {
         let outer = LIMIT.replace(Limit { max_changes: memory_bytes / BYTES_PER_CHANGE, is_exceeded: false });
         Budget { began: Instant::now(), outer }
     }
 
     /// Explains the failure of an operation that has exceeded its limit.
-    pub fn refusal(&self) -> Option<CodedError> {
+    pub(super) fn refusal(&self) -> Option<CodedError> {
         let Limit { max_changes, is_exceeded } = LIMIT.get();
         is_exceeded.then(|| {
             error!(

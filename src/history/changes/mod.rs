@@ -26,20 +26,20 @@ mod undo;
 mod unit;
 mod view;
 
-pub use commits::{BranchCommits, CommitsReport};
+pub use commits::BranchCommits;
 pub use diff::Diff;
 pub use memory::release_free_memory;
 pub use operations::MergeRights;
 #[cfg(feature = "cluster")]
-pub use reconcile::{ContentSource, Reconciliation, WHOLE_ZONE, ZoneChanges, is_program};
+pub(crate) use reconcile::{ContentSource, Reconciliation, ZoneChanges};
+#[cfg(feature = "cluster")]
+pub use reconcile::{WHOLE_ZONE, is_program};
 pub use typed_note::{NoteKind, TypedNote};
 pub use types::{
     ChangeStatus, Conflict, ConflictKind, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin,
-    MergeReport, Omission, PathChange, PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest,
-    UnmergedWork,
+    MergeReport, PathChange, PathFilter, RestoreReport, Side, UndoReport, UndoRequest, UnmergedWork,
 };
 pub use undo::{RevertOptions, RunDetails, Touched};
 
-pub use crate::rules::MAX_TEXT_BYTES;
 pub use crate::rules::text::merge as merge_text;
 use crate::rules::{filter, path, text};

@@ -17,7 +17,7 @@ use crate::clients::ids::Owner;
 
 const MAX_CACHED: usize = 1 << 16;
 
-pub struct ClientOwners {
+pub(crate) struct ClientOwners {
     clients: BTreeSet<Owner>,
     /// The snapshot that the branch started from.
     start: Arc<dyn Zone>,
@@ -27,12 +27,12 @@ pub struct ClientOwners {
 }
 
 impl ClientOwners {
-    pub fn new(clients: BTreeSet<Owner>, start: Arc<dyn Zone>, first_new_ino: Ino) -> ClientOwners {
+    pub(super) fn new(clients: BTreeSet<Owner>, start: Arc<dyn Zone>, first_new_ino: Ino) -> ClientOwners {
         ClientOwners { clients, start, first_new_ino, cache: Mutex::default() }
     }
 
     /// Returns an inode of `branch` as the project gets it.
-    pub fn translate(&self, branch: &dyn Zone, ino: Ino, mut inode: Inode) -> Result<Inode> {
+    pub(super) fn translate(&self, branch: &dyn Zone, ino: Ino, mut inode: Inode) -> Result<Inode> {
         // A program must not get to run as somebody else.
         if self.is_of_client(ino, &inode)
             && (inode.is_dir() || !inode.has_privileges())

@@ -16,16 +16,16 @@ use super::view::View;
 
 /// A name in a directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Slot {
+pub(crate) struct Slot {
     pub parent: Ino,
     pub name: Bytes,
 }
 
 /// One name of a file, with the inode as it was when the name was read.
-pub type Entry = Arc<EntryData>;
+pub(crate) type Entry = Arc<EntryData>;
 
 #[derive(Debug)]
-pub struct EntryData {
+pub(crate) struct EntryData {
     /// The root is its own parent, and its name is empty.
     pub slot: Slot,
     pub ino: Ino,
@@ -35,13 +35,13 @@ pub struct EntryData {
 }
 
 impl EntryData {
-    pub fn is_dir(&self) -> bool {
+    pub(super) fn is_dir(&self) -> bool {
         self.inode.is_dir()
     }
 }
 
 /// One side of a comparison. Methods return hidden entries too; callers check [`EntryData::scope`].
-pub struct Tree {
+pub(crate) struct Tree {
     pub view: View,
     pub filter: Arc<Filter>,
     pub root: Entry,
@@ -50,7 +50,7 @@ pub struct Tree {
 }
 
 impl Tree {
-    pub fn new(view: View, filter: Arc<Filter>) -> Result<Tree> {
+    pub(super) fn new(view: View, filter: Arc<Filter>) -> Result<Tree> {
         let ino = view.root;
         let scope = filter.root_scope();
         let inode = view.inode(ino)?.ok_or(Error::Stale)?;
@@ -59,12 +59,12 @@ impl Tree {
         Ok(Tree { view, filter, dirs: Mutex::new(HashMap::from([(ino, Some(root.clone()))])), root })
     }
 
-    pub fn version<'a>(&'a self, entry: &'a Entry) -> Version<'a> {
+    pub(super) fn version<'a>(&'a self, entry: &'a Entry) -> Version<'a> {
         Version { view: &self.view, ino: entry.ino, inode: &entry.inode }
     }
 
     /// Returns the directory with this inode number, if it is in the tree.
-    pub fn dir(&self, ino: Ino) -> Result<Option<Entry>> {
+    pub(super) fn dir(&self, ino: Ino) -> Result<Option<Entry>> {
         let mut unknown = Vec::new();
         // What a snapshot cannot reach may be garbage, even a loop.
         let mut seen = HashSet::new();
@@ -89,13 +89,13 @@ impl Tree {
 
     /// Returns an entry's directory. Fails with `Conflict` if a live directory has moved since it was first read, so
     /// following parents always ends at the root.
-    pub fn parent(&self, entry: &Entry) -> Result<Entry> {
+    pub(super) fn parent(&self, entry: &Entry) -> Result<Entry> {
         let parent = self.dir(entry.slot.parent)?;
         parent.filter(|parent| path::join(&parent.path, &entry.slot.name) == entry.path).ok_or(Error::Conflict)
     }
 
     /// Returns all names that an inode has in the tree, sorted by path.
-    pub fn entries_of(&self, ino: Ino) -> Result<Vec<Entry>> {
+    pub(super) fn entries_of(&self, ino: Ino) -> Result<Vec<Entry>> {
         let Some(inode) = self.view.inode(ino)? else { return Ok(Vec::new()) };
         if inode.is_dir() {
             return Ok(self.dir(ino)?.into_iter().collect());
@@ -110,13 +110,13 @@ impl Tree {
         Ok(entries)
     }
 
-    pub fn lookup(&self, dir: &Entry, name: &[u8]) -> Result<Option<Entry>> {
+    pub(super) fn lookup(&self, dir: &Entry, name: &[u8]) -> Result<Option<Entry>> {
         let Some(ino) = self.view.lookup(dir.ino, name)? else { return Ok(None) };
         self.child(dir, Bytes::copy_from_slice(name), ino)
     }
 
     /// Returns the directory at `path`, if there is one.
-    pub fn dir_at(&self, path: &[u8]) -> Result<Option<Entry>> {
+    pub(super) fn dir_at(&self, path: &[u8]) -> Result<Option<Entry>> {
         let mut at = self.root.clone();
         for name in path::names(path) {
             match self.lookup(&at, name)? {
@@ -128,13 +128,13 @@ impl Tree {
     }
 
     /// Returns a directory's entries, sorted by name.
-    pub fn list(&self, dir: &Entry) -> Result<Vec<Entry>> {
+    pub(super) fn list(&self, dir: &Entry) -> Result<Vec<Entry>> {
         let dentries = self.view.list(dir.ino)?.into_iter();
         dentries.filter_map(|dentry| self.child(dir, dentry.name, dentry.ino).transpose()).collect()
     }
 
     /// Returns an entry and everything below it, parents first.
-    pub fn subtree(&self, top: &Entry) -> Result<Vec<Entry>> {
+    pub(super) fn subtree(&self, top: &Entry) -> Result<Vec<Entry>> {
         let mut found = vec![top.clone()];
         let mut next = 0;
         while let Some(entry) = found.get(next).cloned() {

@@ -184,7 +184,6 @@ impl MergeReport {
 
 /// A place at which both sides have changed the lines of a file. A long line, and a long list of lines, ends with `...`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ConflictLines {
     /// The path from the top directory.
     pub path: PathBuf,
@@ -198,7 +197,6 @@ pub struct ConflictLines {
 
 /// What only a branch has, and is lost with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct UnmergedWork {
     /// The paths that a merge would change, or at which it would conflict.
     pub paths: Vec<PathBuf>,
@@ -210,7 +208,6 @@ pub struct UnmergedWork {
 
 /// A change that a patch does not carry, or only in part.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Omission {
     /// The path from the top directory.
     pub path: PathBuf,
@@ -220,7 +217,6 @@ pub struct Omission {
 
 /// What a restore would do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RestorePreview {
     /// The changes to the live directory, sorted by path.
     pub changes: Vec<PathChange>,

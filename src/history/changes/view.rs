@@ -16,13 +16,13 @@ use nexus_kernel::{Error, Ino, NexusFs, Result, Zone};
 use super::compare::Version;
 use super::owners::ClientOwners;
 use super::path;
-pub use crate::rules::MAX_TEXT_BYTES;
-pub use crate::rules::attributes::Xattrs;
+use crate::rules::MAX_TEXT_BYTES;
+pub(crate) use crate::rules::attributes::Xattrs;
 use crate::rules::{FileStat, Files};
 
 /// A directory in a live zone, a snapshot or a branch.
 #[derive(Clone)]
-pub struct View {
+pub(crate) struct View {
     pub fs: Arc<NexusFs>,
     pub zone: Arc<dyn Zone>,
     pub root: Ino,
@@ -34,18 +34,18 @@ pub struct View {
 
 /// A file of a [`View`].
 #[derive(Clone, Copy)]
-pub struct FoundFile {
+pub(crate) struct FoundFile {
     pub ino: Ino,
     pub inode: Inode,
 }
 
 impl View {
-    pub fn new(fs: Arc<NexusFs>, zone: Arc<dyn Zone>, root: Ino) -> View {
+    pub(super) fn new(fs: Arc<NexusFs>, zone: Arc<dyn Zone>, root: Ino) -> View {
         View { fs, zone, root, is_empty: false, owners: None }
     }
 
     /// Every step of a comparison or plan calls this or scans, so these two are where a cancelled operation ends.
-    pub fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
+    pub(super) fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
         progress::check()?;
         match (self.zone.inode(ino)?, &self.owners) {
             (Some(inode), Some(owners)) => owners.translate(&*self.zone, ino, inode).map(Some),
@@ -53,28 +53,28 @@ impl View {
         }
     }
 
-    pub fn version<'a>(&'a self, file: &'a FoundFile) -> Version<'a> {
+    pub(super) fn version<'a>(&'a self, file: &'a FoundFile) -> Version<'a> {
         Version { view: self, ino: file.ino, inode: &file.inode }
     }
 
-    pub fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Option<Ino>> {
+    pub(super) fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Option<Ino>> {
         let (Ok(name), false) = (Name::new(name), self.is_empty) else { return Ok(None) };
         Ok(self.zone.lookup(parent, name)?.map(|(_, dentry)| dentry.ino))
     }
 
     /// Returns the inode at a path from the root. Symbolic links are not followed.
-    pub fn resolve(&self, path: &[u8]) -> Result<Option<Ino>> {
+    pub(super) fn resolve(&self, path: &[u8]) -> Result<Option<Ino>> {
         self.resolve_from(self.root, path)
     }
 
     /// Returns the file at a path from the directory `dir`. Symbolic links are not followed.
-    pub fn find(&self, dir: Ino, path: &[u8]) -> Result<Option<FoundFile>> {
+    pub(super) fn find(&self, dir: Ino, path: &[u8]) -> Result<Option<FoundFile>> {
         let Some(ino) = self.resolve_from(dir, path)? else { return Ok(None) };
         Ok(self.inode(ino)?.map(|inode| FoundFile { ino, inode }))
     }
 
     /// Returns the view of one of its directories. Without one, that view is empty.
-    pub fn at(&self, dir: Option<Ino>) -> View {
+    pub(super) fn at(&self, dir: Option<Ino>) -> View {
         View { root: dir.unwrap_or(self.root), is_empty: self.is_empty || dir.is_none(), ..self.clone() }
     }
 
@@ -89,7 +89,7 @@ impl View {
     }
 
     /// Returns a directory's entries, sorted by name.
-    pub fn list(&self, dir: Ino) -> Result<Vec<Dentry>> {
+    pub(super) fn list(&self, dir: Ino) -> Result<Vec<Dentry>> {
         let mut entries = Vec::new();
         if self.is_empty {
             return Ok(entries);
@@ -103,12 +103,12 @@ impl View {
     }
 
     /// Returns an inode's parents and names. The parents need not be reachable from the root.
-    pub fn names(&self, ino: Ino) -> Result<Vec<InodeName>> {
+    pub(super) fn names(&self, ino: Ino) -> Result<Vec<InodeName>> {
         if self.is_empty { Ok(Vec::new()) } else { read(&*self.zone, |state| names_of(state, ino)) }
     }
 
     /// Returns every inode below the root.
-    pub fn all_inodes(&self) -> Result<Vec<Ino>> {
+    pub(super) fn all_inodes(&self) -> Result<Vec<Ino>> {
         let mut found = Vec::new();
         if !self.is_empty {
             walk_zone(&*self.zone, self.root, |entry| {
@@ -119,7 +119,7 @@ impl View {
         Ok(found)
     }
 
-    pub fn xattrs(&self, ino: Ino) -> Result<Xattrs> {
+    pub(super) fn xattrs(&self, ino: Ino) -> Result<Xattrs> {
         let mut xattrs = Xattrs::new();
         self.scan(Table::Xattr, ino, &mut |key, value| {
             xattrs.insert(keys::parse_xattr_name(key)?.to_vec(), value.to_vec());
@@ -128,12 +128,12 @@ impl View {
         Ok(xattrs)
     }
 
-    pub fn link_target(&self, ino: Ino) -> Result<Bytes> {
+    pub(super) fn link_target(&self, ino: Ino) -> Result<Bytes> {
         read(&*self.zone, |state| state.get(Table::Symlink, &keys::ino(ino)))?.ok_or(Error::Stale)
     }
 
     /// Returns a file's extents as they are stored, by file offset.
-    pub fn extents(&self, ino: Ino) -> Result<Vec<(u64, Extent)>> {
+    pub(super) fn extents(&self, ino: Ino) -> Result<Vec<(u64, Extent)>> {
         let mut extents = Vec::new();
         self.scan(Table::Extent, ino, &mut |key, value| {
             extents.push((keys::parse_pair(key)?.1, model::decode("extent", value)?));
@@ -143,12 +143,12 @@ impl View {
     }
 
     /// Returns the blob ranges that hold a file's bytes now, by file offset.
-    pub fn located_extents(&self, ino: Ino) -> Result<Vec<(u64, Extent)>> {
+    pub(super) fn located_extents(&self, ino: Ino) -> Result<Vec<(u64, Extent)>> {
         self.locate(&self.extents(ino)?)
     }
 
     /// Returns where the bytes of some of this view's extents are now.
-    pub fn locate(&self, extents: &[(u64, Extent)]) -> Result<Vec<(u64, Extent)>> {
+    pub(super) fn locate(&self, extents: &[(u64, Extent)]) -> Result<Vec<(u64, Extent)>> {
         /// The number of extents per read transaction.
         const PAGE: usize = 1024;
         let mut located = Vec::with_capacity(extents.len());
@@ -167,7 +167,7 @@ impl View {
     }
 
     /// Returns `len` bytes of a regular file, or fewer at its end.
-    pub fn read(&self, ino: Ino, offset: u64, len: u64) -> Result<Vec<u8>> {
+    pub(super) fn read(&self, ino: Ino, offset: u64, len: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(len).map_err(|_| Error::FileTooLarge)?];
         let count = self.fs.read_from(&*self.zone, ino, offset, &mut bytes)?;
         bytes.truncate(count);
@@ -175,7 +175,7 @@ impl View {
     }
 
     /// Returns a regular file's content if it is text: at most [`MAX_TEXT_BYTES`] without a NUL byte.
-    pub fn text(&self, ino: Ino, inode: &Inode) -> Result<Option<Vec<u8>>> {
+    pub(super) fn text(&self, ino: Ino, inode: &Inode) -> Result<Option<Vec<u8>>> {
         /// Most binary files have a NUL this early, which saves fetching the rest.
         const PROBE_BYTES: u64 = 8 << 10;
         if inode.kind != FileKind::Regular || inode.size > MAX_TEXT_BYTES {

@@ -22,8 +22,8 @@ use crate::types::FrontEnd;
 const SUFFIX: &str = ".changes";
 /// How long a change waits for a client that is connected, as one is that has just come back.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
-pub const NO_ANSWER: &str = "a client has changes to it in progress, and does not answer";
-pub const TRY_AGAIN: &str = "try again when it is back, or its lease has ended";
+pub(crate) const NO_ANSWER: &str = "a client has changes to it in progress, and does not answer";
+pub(crate) const TRY_AGAIN: &str = "try again when it is back, or its lease has ended";
 
 thread_local! {
     /// The client whose request this thread is running.
@@ -31,7 +31,7 @@ thread_local! {
 }
 
 /// Calls `change`, whose commands are those of `client`, however many layers they pass on this thread.
-pub fn as_client<T>(client: u128, change: impl FnOnce() -> T) -> T {
+pub(crate) fn as_client<T>(client: u128, change: impl FnOnce() -> T) -> T {
     let outer = CLIENT.replace(Some(client));
     let result = change();
     CLIENT.set(outer);
@@ -39,7 +39,7 @@ pub fn as_client<T>(client: u128, change: impl FnOnce() -> T) -> T {
 }
 
 /// The records of a branch's clients.
-pub struct Records {
+pub(crate) struct Records {
     dir: PathBuf,
     /// Those of the clients that have a session.
     states: Mutex<HashMap<u128, Weak<Mutex<State>>>>,
@@ -49,7 +49,7 @@ pub struct Records {
 }
 
 impl Records {
-    pub fn load(dir: &Path) -> Records {
+    pub(super) fn load(dir: &Path) -> Records {
         let records = Records {
             dir: dir.to_owned(),
             states: Mutex::default(),
@@ -65,11 +65,11 @@ impl Records {
         records
     }
 
-    pub fn path(&self, client: u128) -> PathBuf {
+    pub(crate) fn path(&self, client: u128) -> PathBuf {
         self.dir.join(format!("{client:032x}{SUFFIX}"))
     }
 
-    pub fn state(&self, client: u128) -> Arc<Mutex<State>> {
+    pub(crate) fn state(&self, client: u128) -> Arc<Mutex<State>> {
         let mut states = self.states.lock();
         states.retain(|_, state| state.strong_count() > 0);
         states.get(&client).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -80,7 +80,7 @@ impl Records {
     }
 
     /// The records whose changes have failed, or whose clients are gone.
-    pub fn abandoned(&self) -> Result<BTreeMap<u128, Record>> {
+    pub(crate) fn abandoned(&self) -> Result<BTreeMap<u128, Record>> {
         let load = |name: &String| {
             let client = u128::from_str_radix(name.strip_suffix(SUFFIX)?, 16).ok()?;
             // First, because a client that leaves in order removes its record before its session ends.
@@ -93,7 +93,7 @@ impl Records {
         Ok(names.iter().filter_map(load).collect())
     }
 
-    pub fn begin(&self, client: u128) {
+    pub(crate) fn begin(&self, client: u128) {
         self.unfinished.lock().insert(client);
     }
 
@@ -102,15 +102,15 @@ impl Records {
         self.finished.notify_all();
     }
 
-    pub fn is_unfinished(&self, client: u128) -> bool {
+    pub(crate) fn is_unfinished(&self, client: u128) -> bool {
         self.unfinished.lock().contains(&client)
     }
 
-    pub fn unfinished_except(&self, own: Option<u128>) -> Vec<u128> {
+    pub(crate) fn unfinished_except(&self, own: Option<u128>) -> Vec<u128> {
         self.unfinished.lock().iter().copied().filter(|client| Some(*client) != own).collect()
     }
 
-    pub fn fail(&self, client: u128, record: &mut Record, failure: Failure) -> Result<()> {
+    pub(crate) fn fail(&self, client: u128, record: &mut Record, failure: Failure) -> Result<()> {
         tracing::warn!("changes of {} to a branch are lost: {}", record.principal, failure.reason());
         record.failure = Some(failure);
         self.save_failure(client, record)
@@ -123,7 +123,7 @@ impl Records {
         Ok(())
     }
 
-    pub fn remove(&self, client: u128) -> Result<()> {
+    pub(crate) fn remove(&self, client: u128) -> Result<()> {
         let path = self.path(client);
         if let Err(error) = fs::remove_file(&path)
             && error.kind() != io::ErrorKind::NotFound
@@ -135,7 +135,7 @@ impl Records {
     }
 }
 
-pub struct Fence {
+pub(crate) struct Fence {
     pub records: Arc<Records>,
     pub front_end: Arc<RwLock<Arc<dyn FrontEnd>>>,
     pub index: ZoneIndex,
@@ -143,7 +143,7 @@ pub struct Fence {
 
 impl Fence {
     /// Makes the unsent changes of all clients but `own` fail. One that is connected may only be slow, so this fails instead.
-    pub fn exclude_others(&self, own: Option<u128>) -> Result<()> {
+    pub(crate) fn exclude_others(&self, own: Option<u128>) -> Result<()> {
         let records = &self.records;
         let refusal = || Error::Unavailable(format!("cannot change the branch, because {NO_ANSWER}: {TRY_AGAIN}"));
         // Of two clients with unsent changes, one has to lose them.

@@ -15,19 +15,19 @@ const NOTE: &str = "client-ids";
 const MAX_IDS: usize = 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Owner {
+pub(crate) struct Owner {
     pub uid: u32,
     pub gid: u32,
 }
 
-pub struct ClientIds {
+pub(crate) struct ClientIds {
     path: PathBuf,
     /// `None` until the note has been read.
     all: Mutex<Option<BTreeSet<Owner>>>,
 }
 
 impl ClientIds {
-    pub fn new(dir: &Path) -> ClientIds {
+    pub(super) fn new(dir: &Path) -> ClientIds {
         ClientIds { path: dir.join(NOTE), all: Mutex::default() }
     }
 
@@ -44,11 +44,11 @@ impl ClientIds {
         Ok(MutexGuard::map(all, Option::get_or_insert_default))
     }
 
-    pub fn all(&self) -> Result<BTreeSet<Owner>> {
+    pub(crate) fn all(&self) -> Result<BTreeSet<Owner>> {
         Ok(self.lock()?.clone())
     }
 
-    pub fn add(&self, owner: Owner) -> Result<()> {
+    pub(crate) fn add(&self, owner: Owner) -> Result<()> {
         let mut all = self.lock()?;
         if all.len() < MAX_IDS && all.insert(owner) {
             let lines: Vec<_> = all.iter().map(|Owner { uid, gid }| format!("{uid} {gid}")).collect();

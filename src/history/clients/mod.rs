@@ -7,16 +7,16 @@
 //! ids           the user and group ids of other machines
 //! ```
 
-pub mod fence;
-pub mod ids;
-pub mod note;
-pub mod open_files;
-pub mod record;
+pub(crate) mod fence;
+pub(crate) mod ids;
+pub(crate) mod note;
+pub(crate) mod open_files;
+pub(crate) mod record;
 
 use std::path::Path;
 use std::sync::Arc;
 
-pub struct BranchClients {
+pub(crate) struct BranchClients {
     pub records: Arc<fence::Records>,
     pub open_files: open_files::OpenFiles,
     pub ids: ids::ClientIds,
@@ -24,7 +24,7 @@ pub struct BranchClients {
 
 impl BranchClients {
     /// Reads what an earlier process has left in the folder of a branch's notes.
-    pub fn load(dir: &Path) -> BranchClients {
+    pub(crate) fn load(dir: &Path) -> BranchClients {
         BranchClients {
             records: Arc::new(fence::Records::load(dir)),
             open_files: open_files::OpenFiles::load(dir),

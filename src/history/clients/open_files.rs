@@ -28,14 +28,14 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The session that has a file open.
 #[derive(Clone, Default)]
-pub struct Writer {
+pub(crate) struct Writer {
     /// Only a client that asks for delegations has an id.
     pub client: Option<u128>,
     /// Its user or agent, if that can merge the branch itself.
     pub principal: Option<Arc<str>>,
 }
 
-pub struct Slot {
+pub(crate) struct Slot {
     pub ino: Ino,
     pub writer: Writer,
     state: SlotState,
@@ -51,7 +51,7 @@ enum SlotState {
 }
 
 impl Slot {
-    pub fn is_interrupted(&self) -> bool {
+    pub(crate) fn is_interrupted(&self) -> bool {
         self.state == SlotState::Interrupted
     }
 
@@ -136,7 +136,7 @@ impl Table {
     }
 }
 
-pub struct OpenFiles {
+pub(crate) struct OpenFiles {
     table: Mutex<Table>,
     closed: Condvar,
     /// Held for reading from before a file is created or truncated until it has its slot.
@@ -144,7 +144,7 @@ pub struct OpenFiles {
 }
 
 impl OpenFiles {
-    pub fn load(dir: &Path) -> OpenFiles {
+    pub(super) fn load(dir: &Path) -> OpenFiles {
         let path = dir.join(NOTE);
         // A power cut can leave zeros.
         let is_used = |line: &&str| !line.trim_matches([' ', '\0']).is_empty();
@@ -157,14 +157,14 @@ impl OpenFiles {
     }
 
     /// Calls `open`, and returns the index of a slot for the file that it returns.
-    pub fn open(&self, writer: Writer, open: impl FnOnce() -> Option<Ino>) -> Option<usize> {
+    pub(crate) fn open(&self, writer: Writer, open: impl FnOnce() -> Option<Ino>) -> Option<usize> {
         let _opening = self.opening.read();
         let slot = Slot { ino: open()?, writer, state: SlotState::Open };
         Some(self.table.lock().insert(slot))
     }
 
     /// Records that the writing through the handle of a slot was interrupted.
-    pub fn note_interrupted(&self, index: usize) {
+    pub(crate) fn note_interrupted(&self, index: usize) {
         let mut table = self.table.lock();
         let interrupted = table.files_with(|slot| slot.is_interrupted());
         if let Some(&Slot { ino, .. }) = table.slots.get(&index)
@@ -175,27 +175,27 @@ impl OpenFiles {
         }
     }
 
-    pub fn interrupted(&self) -> BTreeSet<Ino> {
+    pub(crate) fn interrupted(&self) -> BTreeSet<Ino> {
         self.table.lock().files_with(|slot| slot.is_interrupted())
     }
 
-    pub fn forget_interrupted(&self, files: &BTreeSet<Ino>) {
+    pub(crate) fn forget_interrupted(&self, files: &BTreeSet<Ino>) {
         self.supersede(|_, slot| slot.is_interrupted() && files.contains(&slot.ino));
     }
 
     /// The files that only this principal has open.
-    pub fn only_of(&self, principal: &str) -> BTreeSet<Ino> {
+    pub(crate) fn only_of(&self, principal: &str) -> BTreeSet<Ino> {
         let table = self.table.lock();
         let is_foreign = |slot: &Slot| !slot.is_interrupted() && slot.writer.principal.as_deref() != Some(principal);
         &table.files() - &table.files_with(is_foreign)
     }
 
-    pub fn close(&self, index: usize) {
+    pub(crate) fn close(&self, index: usize) {
         self.table.lock().remove(index);
         self.closed.notify_all();
     }
 
-    pub fn abandon(&self, index: usize) {
+    pub(crate) fn abandon(&self, index: usize) {
         let mut table = self.table.lock();
         match table.slots.get_mut(&index) {
             Some(slot) if slot.state == SlotState::Open => slot.state = SlotState::Abandoned,
@@ -204,7 +204,7 @@ impl OpenFiles {
     }
 
     /// Keeps some slots from counting once their sessions have ended.
-    pub fn supersede(&self, is_chosen: impl Fn(usize, &Slot) -> bool) {
+    pub(crate) fn supersede(&self, is_chosen: impl Fn(usize, &Slot) -> bool) {
         let mut table = self.table.lock();
         let mut abandoned = Vec::new();
         for (index, slot) in table.slots.iter_mut().filter(|(index, slot)| is_chosen(**index, slot)) {
@@ -218,16 +218,16 @@ impl OpenFiles {
         }
     }
 
-    pub fn all(&self) -> BTreeSet<Ino> {
+    pub(crate) fn all(&self) -> BTreeSet<Ino> {
         self.table.lock().files()
     }
 
-    pub fn abandoned(&self) -> BTreeSet<Ino> {
+    pub(crate) fn abandoned(&self) -> BTreeSet<Ino> {
         self.table.lock().files_with(|slot| slot.state == SlotState::Abandoned)
     }
 
     /// Forgets the abandoned files, and lets the next merge take the open ones.
-    pub fn accept(&self) {
+    pub(crate) fn accept(&self) {
         self.supersede(|_, slot| slot.state == SlotState::Abandoned);
         let mut table = self.table.lock();
         table.is_accepted = true;
@@ -236,16 +236,16 @@ impl OpenFiles {
         }
     }
 
-    pub fn read_error(&self) -> Option<String> {
+    pub(crate) fn read_error(&self) -> Option<String> {
         self.table.lock().read_error.clone()
     }
 
-    pub fn take_acceptance(&self) -> bool {
+    pub(crate) fn take_acceptance(&self) -> bool {
         std::mem::take(&mut self.table.lock().is_accepted)
     }
 
     /// Returns the result of `act`, and the files that were open at any time during it. Calls must not overlap.
-    pub fn during<T>(&self, act: impl FnOnce() -> T) -> (T, BTreeSet<Ino>) {
+    pub(crate) fn during<T>(&self, act: impl FnOnce() -> T) -> (T, BTreeSet<Ino>) {
         self.table.lock().closed = Some(BTreeSet::new());
         let result = act();
         let _all_have_slots = self.opening.try_write_for(TIMEOUT);
@@ -256,7 +256,7 @@ impl OpenFiles {
     }
 
     /// Waits briefly for some files to be closed, which a client reports after close(2) has returned. Returns all open ones.
-    pub fn await_close(&self, files: &BTreeSet<Ino>) -> BTreeSet<Ino> {
+    pub(crate) fn await_close(&self, files: &BTreeSet<Ino>) -> BTreeSet<Ino> {
         let mut table = self.table.lock();
         self.closed.wait_while_for(&mut table, |table| !table.files().is_disjoint(files), TIMEOUT);
         table.files()

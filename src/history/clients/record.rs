@@ -25,7 +25,7 @@ pub(crate) enum Failure {
 
 impl Failure {
     /// The text for people.
-    pub fn reason(&self) -> &str {
+    pub(crate) fn reason(&self) -> &str {
         match self {
             Failure::Fenced => "it was out of reach when somebody else changed the branch",
             Failure::Lost(reason) => reason,
@@ -63,11 +63,11 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    pub fn progress_line(&self) -> String {
+    pub(crate) fn progress_line(&self) -> String {
         format!("{:020} {:020} {:020}\n", self.begun, self.applied, self.last_ino)
     }
 
-    pub fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let inos: Vec<_> = self.inos.iter().map(u64::to_string).collect();
         let failure = self.failure.as_ref().map(Failure::text).unwrap_or_default();
         format!("{}{}\n{}\n{failure}", self.progress_line(), self.principal, inos.join(" "))
@@ -84,7 +84,7 @@ impl Record {
     }
 
     /// Reads a record. One that is damaged counts as a failure.
-    pub fn load(path: &Path) -> Option<Record> {
+    pub(super) fn load(path: &Path) -> Option<Record> {
         let damaged = |error: io::Error| Record {
             principal: "a client".to_owned(),
             failure: Some(Failure::Lost(format!("the record of its progress is damaged: {error}"))),

@@ -17,7 +17,7 @@
 //! The caller takes a member back in this order. After an error or a crash, it can start again from the top.
 //!
 //! 1. [`branch::OfflineBranch::resolve_in_flight`], before any other proposal erases the outcomes that it needs.
-//! 2. [`upload::Upload::send_ahead`], while programs go on working, so that the pause is short.
+//! 2. `Upload::send_in_steps`, while programs go on working, so that the pause is short.
 //! 3. Pause changes to the branch, and [`merge::merge`]. If that is repeated, it leaves out what the zone has got.
 //! 4. [`merge::carry_open_orphans`], while the branch still has their content.
 //! 5. [`branch::OfflineBranch::remove`], before programs change the zone, or a restart would bring the branch back.

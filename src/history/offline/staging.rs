@@ -33,7 +33,7 @@ pub(super) struct Staging {
 }
 
 impl Staging {
-    pub fn new(member: Member, fs: Arc<NexusFs>, index: ZoneIndex) -> Staging {
+    pub(super) fn new(member: Member, fs: Arc<NexusFs>, index: ZoneIndex) -> Staging {
         let buffer = Vec::new();
         Staging {
             member,
@@ -49,14 +49,14 @@ impl Staging {
     }
 
     /// Whether the zone still has all that was written. A leader frees the file if this member stays away for long.
-    pub fn is_intact(&self) -> Result<bool> {
+    pub(super) fn is_intact(&self) -> Result<bool> {
         let Some((ino, _)) = &self.file else { return Ok(true) };
         self.member.shared.read_barrier(ReadSet::Anything)?;
         Ok(self.member.shared.inode(*ino)?.is_some_and(|inode| inode.allocated >= self.allocated))
     }
 
     /// Adds bytes, and returns their offset. After an error, they have not been added.
-    pub fn append(&mut self, bytes: &[u8]) -> Result<u64> {
+    pub(super) fn append(&mut self, bytes: &[u8]) -> Result<u64> {
         if (self.buffer.len() + bytes.len()) as u64 > self.step_bytes {
             // An upload of more than one write is worth resuming after an outage, so the leader is asked to keep it.
             self.flush()?;
@@ -68,7 +68,7 @@ impl Staging {
     }
 
     /// Adds up to `len` bytes of one of the zone's files without sending them, and returns where they are.
-    pub fn append_clone(&mut self, from: Ino, len: u64) -> Result<Range<u64>> {
+    pub(super) fn append_clone(&mut self, from: Ino, len: u64) -> Result<Range<u64>> {
         // The buffered bytes have been promised the offsets from `written` on, so they go before the clone.
         self.flush()?;
         let to = self.file()?;
@@ -95,7 +95,7 @@ impl Staging {
     }
 
     /// Reads a range that was cloned.
-    pub fn read(&self, range: Range<u64>) -> Result<Vec<u8>> {
+    pub(super) fn read(&self, range: Range<u64>) -> Result<Vec<u8>> {
         let (ino, _) = self.file.as_ref().ok_or(Error::Stale)?;
         let mut bytes = vec![0; (range.end - range.start) as usize];
         let count = self.fs.read_from(&*self.member.shared, *ino, range.start, &mut bytes)?;
@@ -104,7 +104,7 @@ impl Staging {
     }
 
     /// Makes the file durable in the zone, and returns its inode number.
-    pub fn finish(&mut self) -> Result<Option<Ino>> {
+    pub(super) fn finish(&mut self) -> Result<Option<Ino>> {
         self.flush()?;
         self.member.shared.sync()?;
         Ok(self.file.as_ref().map(|(ino, _)| *ino))

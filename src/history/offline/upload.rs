@@ -113,12 +113,13 @@ impl Upload {
         }
     }
 
-    /// Uploads what the branch has written so far. Programs may go on changing it.
-    pub fn send_ahead(&mut self) -> Result<()> {
+    #[cfg(test)]
+    pub(super) fn send_ahead(&mut self) -> Result<()> {
         self.send_in_steps(&|| COPY_BYTES)
     }
 
-    /// Does the work of [`Upload::send_ahead`] in writes of at most `step_bytes`, which follows the link's bandwidth.
+    /// Uploads what the branch has written so far, in writes of at most `step_bytes`, which follows the link's bandwidth.
+    /// Programs may go on changing the branch.
     pub fn send_in_steps(&mut self, step_bytes: &dyn Fn() -> u64) -> Result<()> {
         if !self.staging.is_intact()? {
             tracing::info!("the zone has freed the upload of a merge, which starts again");

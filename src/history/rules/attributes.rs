@@ -6,7 +6,7 @@ use nexus_kernel::Result;
 use nexus_kernel::model::XATTR_ACL_ACCESS;
 use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
 
-pub const XATTR_CAPABILITY: &[u8] = b"security.capability";
+pub(crate) const XATTR_CAPABILITY: &[u8] = b"security.capability";
 const EXECUTE_BITS: u32 = 0o111;
 /// Setuid, setgid and sticky.
 const SPECIAL_BITS: u32 = 0o7000;
@@ -29,7 +29,7 @@ pub struct Attributes {
 }
 
 /// Returns whether a regular file with these attributes gives rights to whoever runs it.
-pub fn is_privileged(attributes: &Attributes) -> bool {
+pub(crate) fn is_privileged(attributes: &Attributes) -> bool {
     attributes.mode & (S_ISUID | S_ISGID) != 0 || attributes.xattrs.contains_key(XATTR_CAPABILITY)
 }
 
@@ -49,7 +49,7 @@ fn three_way<T: PartialEq>(base: T, ours: T, theirs: T) -> Option<T> {
 }
 
 /// Merges the mode, the owner and each extended attribute separately. Returns `None` on a conflict.
-pub fn merge_attributes(base: &Attributes, ours: &Attributes, theirs: &Attributes) -> Option<Attributes> {
+pub(crate) fn merge_attributes(base: &Attributes, ours: &Attributes, theirs: &Attributes) -> Option<Attributes> {
     // The mode and the access ACL must agree, so they come from the same side.
     let [base_access, our_access, their_access] =
         [base, ours, theirs].map(|side| (side.mode, side.xattrs.get(XATTR_ACL_ACCESS)));

@@ -107,7 +107,7 @@ impl Files for Subtree<'_> {
 }
 
 /// Other [`Files`], without some entries.
-pub struct Without<'a> {
+pub(crate) struct Without<'a> {
     pub files: &'a dyn Files,
     pub removed: &'a BTreeSet<Vec<u8>>,
 }

@@ -39,7 +39,7 @@ impl Scope {
         matches!(self, Scope::Selected | Scope::Forced | Scope::Tracked)
     }
 
-    pub fn is_visible(self) -> bool {
+    pub(crate) fn is_visible(self) -> bool {
         self.is_selected() || matches!(self, Scope::Ancestor { .. })
     }
 }
@@ -169,12 +169,12 @@ impl Filter {
     }
 
     /// Returns a mount point at or below `dir`, if there is one.
-    pub fn mount_point_within(&self, dir: &[u8]) -> Option<&[u8]> {
+    pub(crate) fn mount_point_within(&self, dir: &[u8]) -> Option<&[u8]> {
         self.mount_points.iter().map(Vec::as_slice).find(|mount_point| path::is_within(mount_point, dir))
     }
 
     /// Returns the mount points among the named paths.
-    pub fn selected_mount_points(&self) -> impl Iterator<Item = &Vec<u8>> {
+    pub(crate) fn selected_mount_points(&self) -> impl Iterator<Item = &Vec<u8>> {
         self.mount_points.iter().filter(|mount_point| self.paths.is_empty() || self.is_below_named(mount_point))
     }
 

@@ -11,7 +11,7 @@ const MAX_BYTES: usize = 1 << 20;
 const MAX_PATTERNS: usize = 100;
 
 #[derive(Default)]
-pub struct Makefile {
+pub(crate) struct Makefile {
     targets: HashSet<String>,
     prerequisites: HashSet<String>,
     patterns: Vec<PatternRule>,
@@ -26,7 +26,7 @@ struct PatternRule {
 
 impl Makefile {
     /// Reads that of a directory. If there is none that can be read, it has no rules.
-    pub fn read(dir: &dyn Files) -> Makefile {
+    pub(super) fn read(dir: &dyn Files) -> Makefile {
         for name in NAMES {
             if let Ok(Some(text)) = dir.content(name, MAX_BYTES as u64) {
                 return Makefile::parse(&String::from_utf8_lossy(&text).replace("\\\n", " "));
@@ -72,7 +72,7 @@ impl Makefile {
     }
 
     /// Whether a rule makes a path from the makefile's directory.
-    pub fn makes(&self, path: &str, dir: &dyn Files) -> bool {
+    pub(super) fn makes(&self, path: &str, dir: &dyn Files) -> bool {
         for PatternRule { prefix, suffix, source } in &self.patterns {
             if let Some(stem) = path.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix))
                 && let Some(source) = super::path::parse(source.replacen('%', stem, 1).as_ref())
@@ -85,7 +85,7 @@ impl Makefile {
     }
 
     /// Whether a rule names a path as a prerequisite.
-    pub fn reads(&self, path: &str) -> bool {
+    pub(super) fn reads(&self, path: &str) -> bool {
         self.prerequisites.contains(path)
     }
 }

@@ -26,4 +26,5 @@ pub mod undo;
 pub mod units;
 pub mod verify;
 
-pub use files::{Draft, FileStat, Files, MAX_TEXT_BYTES, MemoryFiles, Subtree, Without};
+pub(crate) use files::Without;
+pub use files::{Draft, FileStat, Files, MAX_TEXT_BYTES, MemoryFiles, Subtree};

@@ -118,7 +118,7 @@ pub fn has_git_layout(dir: &dyn Files) -> Result<bool> {
 }
 
 /// Returns the kind of repository that a directory is, by its name or, for a bare one, by its content.
-pub fn repository_kind(name: &[u8], dir: &dyn Files) -> Result<Option<RepositoryKind>> {
+pub(crate) fn repository_kind(name: &[u8], dir: &dyn Files) -> Result<Option<RepositoryKind>> {
     if OTHER_REPOSITORIES.contains(&name) {
         return Ok(Some(RepositoryKind::Other));
     }
@@ -134,7 +134,7 @@ pub fn repository_at(files: &dyn Files, dir: &[u8]) -> Result<Option<RepositoryK
 }
 
 /// Returns the outermost repository that a path is, or is in.
-pub fn repository_of(files: &dyn Files, path: &[u8]) -> Result<Option<Unit>> {
+pub(super) fn repository_of(files: &dyn Files, path: &[u8]) -> Result<Option<Unit>> {
     for dir in path::lineage(path) {
         if let Some(kind) = repository_at(files, dir)? {
             return Ok(Some(Unit { kind: UnitKind::Repository(kind), path: dir.to_vec() }));
@@ -167,7 +167,7 @@ pub fn is_cache(kind: UnitKind, inner: &[u8], parents: [&dyn Files; 2]) -> Resul
 }
 
 /// Returns whether the indexes of two git directories differ only in what they cache about the working files.
-pub fn stage_the_same(one: &dyn Files, other: &dyn Files) -> Result<bool> {
+fn stage_the_same(one: &dyn Files, other: &dyn Files) -> Result<bool> {
     let staged = |dir: &dyn Files| -> Result<_> {
         if dir.exists(INDEX)? { Ok(Index::read(dir)?.map(|index| index.paths)) } else { Ok(Some(BTreeMap::new())) }
     };

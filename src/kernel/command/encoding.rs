@@ -27,7 +27,7 @@ impl Command {
     }
 
     /// Returns the version that introduced this command.
-    pub fn version(&self) -> u8 {
+    fn version(&self) -> u8 {
         match self {
             Command::Place { .. } => 2,
             Command::ReserveInos { .. }

@@ -9,7 +9,7 @@ use crate::model::{Attempt, BlobSlice, Branch, Extent, Hold, Inode, Retention, S
 use crate::ports::clock::Timestamp;
 
 /// The command version that introduced snapshots and branches.
-pub const HISTORY_VERSION: u8 = 12;
+pub(crate) const HISTORY_VERSION: u8 = 12;
 
 /// A change to a zone's snapshots or to the branches that it stores.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

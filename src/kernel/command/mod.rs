@@ -24,11 +24,11 @@ use crate::ports::metastore::SpaceClaim;
 
 pub use encoding::COMMAND_VERSION;
 pub(crate) use encoding::SAFE_CHANGES_VERSION;
-pub use history::{
-    BranchWrite, HISTORY_VERSION, HistoryOp, NewSnapshot, Patch, PatchInode, PatchName, Piece, RecordChange, StagingId,
-};
+pub(crate) use history::HISTORY_VERSION;
+pub use history::{BranchWrite, HistoryOp, NewSnapshot, Patch, PatchInode, PatchName, Piece, RecordChange, StagingId};
 pub use journal::JournalOp;
-pub use quota::{QUOTA_VERSION, QuotaOp};
+pub(crate) use quota::QUOTA_VERSION;
+pub use quota::QuotaOp;
 pub use read_set::ReadSet;
 
 /// The bytes of a file name or attribute name.
@@ -85,7 +85,7 @@ pub struct AttrChange {
 
 impl AttrChange {
     /// Returns whether the change is certain to succeed and to modify nothing in `inode` except `ctime`.
-    pub fn changes_only_ctime(&self, inode: &Inode) -> bool {
+    pub(crate) fn changes_only_ctime(&self, inode: &Inode) -> bool {
         let clears_privileges = self.kill_privileges || ((self.uid.is_some() || self.gid.is_some()) && !inode.is_dir());
         let has_privileges =
             inode.mode & (mode::S_ISUID | mode::S_ISGID) != 0 || inode.flags.has(InodeFlags::CAPABILITY);
@@ -451,7 +451,7 @@ impl Command {
     }
 
     /// Returns whether the command may remove a name from an inode or point it at another inode.
-    pub fn takes_names(&self) -> bool {
+    pub(crate) fn takes_names(&self) -> bool {
         match self.unfenced() {
             Command::Unlink { .. } | Command::RemoveDir { .. } | Command::Rename { .. } | Command::Import { .. } => {
                 true
@@ -473,7 +473,7 @@ impl Command {
     }
 
     /// Returns whether the command may change where zones are mounted.
-    pub fn moves_mounts(&self) -> bool {
+    pub(crate) fn moves_mounts(&self) -> bool {
         matches!(
             self,
             Command::MountZone { .. }

@@ -7,7 +7,7 @@ use crate::ids::Ino;
 use crate::model::Amount;
 
 /// The command version that introduced quotas.
-pub const QUOTA_VERSION: u8 = 14;
+pub(crate) const QUOTA_VERSION: u8 = 14;
 
 /// A change to the quotas of a zone or branch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -21,20 +21,20 @@ pub(super) struct Authorship {
 }
 
 impl Authorship {
-    pub fn of(author: Author) -> Authorship {
+    pub(super) fn of(author: Author) -> Authorship {
         Authorship { author: Some(author), written: Mutex::default() }
     }
 
-    pub fn author(&self) -> Option<&Author> {
+    pub(super) fn author(&self) -> Option<&Author> {
         self.author.as_ref()
     }
 
-    pub fn is_owner(&self) -> bool {
+    pub(super) fn is_owner(&self) -> bool {
         self.author.is_none()
     }
 
     /// Proposes a change of names or attributes.
-    pub fn propose(&self, zone: &dyn Zone, command: Command) -> Result<Outcome> {
+    pub(super) fn propose(&self, zone: &dyn Zone, command: Command) -> Result<Outcome> {
         match &self.author {
             None => zone.propose(&command),
             author => zone.propose(&Command::Authored { command: Box::new(command), author: author.clone() }),
@@ -42,13 +42,13 @@ impl Authorship {
     }
 
     /// Prepares a command for which an author's change gets no entry, because it is part of one that has.
-    pub fn covered(&self, command: Command) -> Command {
+    pub(super) fn covered(&self, command: Command) -> Command {
         if self.is_owner() { command } else { Command::Authored { command: Box::new(command), author: None } }
     }
 
     /// Records a handle's first change of content, and its first after each snapshot, which undo must know of. The entry
     /// precedes the change, so a crash cannot leave that out.
-    pub fn record_write(&self, router: &VfsRouter, file: FileId, handle: u64) -> Result<()> {
+    pub(super) fn record_write(&self, router: &VfsRouter, file: FileId, handle: u64) -> Result<()> {
         let Some(author) = &self.author else { return Ok(()) };
         let ((zone, ino), mut written) = (router.resolve(file)?, self.written.lock());
         let (epoch, last) = (read(&*zone, head)?.unwrap_or_default().epoch, written.get(&handle).copied());
@@ -61,7 +61,7 @@ impl Authorship {
     }
 
     /// Forgets a handle that has been released.
-    pub fn release(&self, handle: u64) {
+    pub(super) fn release(&self, handle: u64) {
         if !self.is_owner() {
             self.written.lock().remove(&handle);
         }

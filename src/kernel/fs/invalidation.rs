@@ -25,7 +25,7 @@ pub trait InvalidationSink: Send + Sync {
     /// Returns whether the client holds a reference to the file.
     fn has(&self, file: FileId) -> bool;
 
-    /// Drain: waits for the requests in flight that may give the client new references. Returns `false` if some are
+    /// Waits for the requests in flight that may give the client new references. Returns `false` if some are
     /// still running at the deadline.
     fn drain(&self, until: Instant) -> bool;
 

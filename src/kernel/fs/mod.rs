@@ -4,7 +4,6 @@
 //! commands do, and [`crate::ports::content`] stores the data. The operations are in `ops` and `locks`.
 
 mod author;
-mod builder;
 mod detached;
 mod extents;
 mod file_system;
@@ -37,7 +36,9 @@ use crate::command::{Outcome, ReadSet};
 use crate::error::{Errno, Error, Result};
 use crate::ids::{BranchId, FileId, Ino, ZoneIndex};
 use crate::model::{Author, FileKind, Inode, InodeFlags};
-use crate::ports::content::ContentStore;
+use crate::ports::clock::SystemClock;
+use crate::ports::content::{ContentStore, NoContent};
+use crate::ports::direct_zone::DirectZone;
 use crate::ports::metastore::Metastore;
 use crate::ports::saves::SaveStep;
 use crate::ports::zone::Zone;
@@ -55,13 +56,11 @@ use reaper::{Holder, Reaper};
 use watch::WriteWatch;
 use writeback_errors::WritebackErrors;
 
-pub use builder::FsBuilder;
 pub use handles::KeptOpen;
-pub use handover::{Handover, Leases, SavedFs, SavedMount};
+use handover::Handover;
+pub use handover::{Leases, SavedFs, SavedMount};
 pub use invalidation::{ChangeEvent, InvalidationSink};
-pub use locks::LockedDuringMerge;
-pub use locks::{LockFound, LockRequest, LockTicket, OfflineLocks};
-pub use ops::mount_points::ZoneMount;
+pub use locks::{LockFound, LockRequest, LockTicket};
 pub use options::{AtimePolicy, Consistency, FsOptions, SyncPolicy};
 pub use snapshots::{SnapshotZone, finish_interrupted_patches, flush_if_behind};
 pub use types::{Attr, Caller, DirEntry, FsStats, OpenOptions, Seek, XattrFlags};
@@ -115,9 +114,11 @@ pub struct NexusFs {
 }
 
 impl NexusFs {
-    /// Returns a builder that requires only a metastore.
-    pub fn builder(metastore: Arc<dyn Metastore>) -> FsBuilder {
-        FsBuilder::new(metastore)
+    /// Starts a file system without content, and formats the metastore if it is empty.
+    pub fn with_metastore(metastore: Arc<dyn Metastore>) -> Result<NexusFs> {
+        let content: Arc<dyn ContentStore> = Arc::new(NoContent);
+        let zone = DirectZone::open_or_format(metastore, content.clone(), Arc::new(SystemClock), (0, 0))?;
+        NexusFs::with_zone(Arc::new(zone), content, FsOptions::default())
     }
 
     /// Starts a file system on an open root zone.
@@ -220,7 +221,8 @@ impl NexusFs {
     }
 
     /// Adds a local zone and frees its orphans from an earlier run.
-    pub fn attach(&self, zone: Arc<dyn Zone>) -> Result<ZoneIndex> {
+    #[cfg(test)]
+    pub(crate) fn attach(&self, zone: Arc<dyn Zone>) -> Result<ZoneIndex> {
         let index = self.router.attach(zone)?;
         self.sweep(index)?;
         Ok(index)
@@ -268,11 +270,6 @@ impl NexusFs {
     /// Returns the table of zones.
     pub fn router(&self) -> &Arc<VfsRouter> {
         &self.router
-    }
-
-    /// Returns the content store.
-    pub fn content(&self) -> &Arc<dyn ContentStore> {
-        &self.content
     }
 
     /// Sets or removes the volume's one watcher.
@@ -337,13 +334,13 @@ impl NexusFs {
         }
     }
 
-    /// Makes [`NexusFs::errno`] return EROFS instead of EIO when a zone has no quorum.
-    pub fn set_no_majority_read_only(&self, read_only: bool) {
+    /// Makes `NexusFs::errno` return EROFS instead of EIO when a zone has no quorum.
+    pub fn set_no_quorum_read_only(&self, read_only: bool) {
         self.mount.no_majority_is_read_only.store(read_only, Ordering::Relaxed);
     }
 
-    /// Returns the errno for an error, honouring [`NexusFs::set_no_majority_read_only`].
-    pub fn errno(&self, error: &Error) -> Errno {
+    /// Returns the errno for an error, honouring [`NexusFs::set_no_quorum_read_only`].
+    pub(crate) fn errno(&self, error: &Error) -> Errno {
         match error {
             Error::NoQuorum(_) if self.mount.no_majority_is_read_only.load(Ordering::Relaxed) => Errno::EROFS,
             error => error.errno(),
@@ -370,19 +367,19 @@ impl NexusFs {
     }
 
     /// Runs a read barrier for the whole zone of `file`, as far as the consistency level requires.
-    pub fn catch_up(&self, file: FileId) -> Result<()> {
+    fn catch_up(&self, file: FileId) -> Result<()> {
         self.revalidate(&*self.router.zone(file.zone())?, ReadSet::Anything).map(drop)
     }
 
     /// Runs a read barrier only if a rename has been received but not applied, because it may change the path to
     /// `file`.
-    pub fn await_renames(&self, file: FileId) -> Result<()> {
+    fn await_renames(&self, file: FileId) -> Result<()> {
         let (zone, ino) = self.router.resolve(file)?;
         if zone.is_renaming(None) { self.revalidate(&*zone, ReadSet::Inode(ino)).map(drop) } else { Ok(()) }
     }
 
     /// Returns whether every read sees all changes that any node acknowledged before it.
-    pub fn is_strict(&self) -> bool {
+    fn is_strict(&self) -> bool {
         self.consistency() == Consistency::Strict
     }
 

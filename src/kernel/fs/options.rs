@@ -22,7 +22,7 @@ pub enum AtimePolicy {
 
 impl AtimePolicy {
     /// Returns whether a read at `now` should update atime.
-    pub fn is_due(self, inode: &Inode, now: Timestamp) -> bool {
+    pub(super) fn is_due(self, inode: &Inode, now: Timestamp) -> bool {
         match self {
             AtimePolicy::Never => false,
             AtimePolicy::Strict => inode.atime != now,

@@ -17,7 +17,7 @@ pub(super) struct Outages {
 }
 
 impl Outages {
-    pub fn set_hard(&self, is_hard: bool) {
+    pub(super) fn set_hard(&self, is_hard: bool) {
         self.is_hard.store(is_hard, Ordering::Relaxed);
     }
 
@@ -27,13 +27,13 @@ impl Outages {
 
     /// Begins a call that may wait. Caught signals must not end it: PostgreSQL cancels queries with SIGINT, and takes
     /// EINTR from fsync for a broken disk.
-    pub fn enter(&self) -> Option<Killable> {
+    pub(super) fn enter(&self) -> Option<Killable> {
         self.is_hard().then(Killable::enter)
     }
 
     /// Returns when a call that has failed with `error` should be tried again. Otherwise it returns the call's error.
     /// Only the caller's death or a change of the option bounds the attempts.
-    pub fn pause(&self, error: Error) -> Result<()> {
+    pub(super) fn pause(&self, error: Error) -> Result<()> {
         for _ in 0..POLLS {
             if !self.is_hard() || !matches!(error, Error::Unavailable(_)) {
                 return Err(error);

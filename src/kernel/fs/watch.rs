@@ -38,17 +38,17 @@ pub(super) struct WriteWatch {
 }
 
 impl WriteWatch {
-    pub fn new() -> Arc<WriteWatch> {
+    pub(super) fn new() -> Arc<WriteWatch> {
         Arc::new(WriteWatch { writers: OpenCounts::new(), is_watched: false.into(), watcher: RwLock::default() })
     }
 
-    pub fn set(&self, watcher: Option<Weak<dyn WriteWatcher>>) {
+    pub(super) fn set(&self, watcher: Option<Weak<dyn WriteWatcher>>) {
         let mut current = self.watcher.write();
         self.is_watched.store(watcher.is_some(), Ordering::Release);
         *current = watcher;
     }
 
-    pub fn watcher(&self) -> Option<Arc<dyn WriteWatcher>> {
+    pub(super) fn watcher(&self) -> Option<Arc<dyn WriteWatcher>> {
         self.is_watched.load(Ordering::Acquire).then(|| self.watcher.read().as_ref()?.upgrade()).flatten()
     }
 }

@@ -84,7 +84,7 @@ impl NexusFs {
 
     /// Fails if acknowledged changes to the file or directory were lost and this handle still has to be notified. Call
     /// it after a sync.
-    pub fn check_writeback_errors(&self, file: FileId, handle: u64) -> Result<()> {
+    pub(super) fn check_writeback_errors(&self, file: FileId, handle: u64) -> Result<()> {
         match self.writeback_errors.has_errors.load(Ordering::Acquire) && self.writeback_errors.take_error(file, handle)
         {
             true => Err(Error::Io("unsynced changes to this file were lost".into())),

@@ -14,7 +14,7 @@ use crate::ports::clock::Timestamp;
 use crate::ports::metastore::{MetaRead, Table};
 
 /// The maximum length of an extended attribute's value, as in Linux.
-pub const MAX_XATTR_BYTES: usize = 65_536;
+pub(crate) const MAX_XATTR_BYTES: usize = 65_536;
 /// The maximum length of an extended attribute's name, as in Linux.
 pub const MAX_XATTR_NAME_BYTES: usize = 255;
 

@@ -28,12 +28,13 @@ use crate::model::Inode;
 use crate::model::history_keys::{OVERLAY, SAVED};
 use crate::ports::metastore::{Key, MetaRead, SpaceClaim, Table};
 
-pub use attributes::{MAX_XATTR_BYTES, MAX_XATTR_NAME_BYTES};
+pub(crate) use attributes::MAX_XATTR_BYTES;
+pub use attributes::MAX_XATTR_NAME_BYTES;
 pub use content::extents;
 pub use history::pinned_extent;
-pub use locks::lock_key;
-pub use locks::{lock_sessions, locks_ended, locks_of};
-pub use mounts::{DETACHED_PREFIX, FILLING_KEY, MOUNT_PREFIX, PAUSED_KEY};
+pub use locks::{lock_key, lock_sessions, locks_ended, locks_of};
+pub(crate) use mounts::DETACHED_PREFIX;
+pub use mounts::{FILLING_KEY, MOUNT_PREFIX, PAUSED_KEY};
 pub(crate) use protection::PROTECTION_VERSION;
 pub use protection::{REQUIRED_VERSION_KEY, required_version};
 use txn::Txn;

@@ -15,7 +15,7 @@ use crate::ports::metastore::{Key, MetaRead, Table};
 pub const FILLING_KEY: &str = "filling";
 /// The prefix of the `sys` keys for directories that have been replaced by a zone and still have to be emptied. The
 /// directory's inode number follows it.
-pub const DETACHED_PREFIX: &str = "detached/";
+pub(crate) const DETACHED_PREFIX: &str = "detached/";
 
 /// The `sys` key of the pause marker, which records who paused the zone and how often the pause was renewed.
 pub const PAUSED_KEY: &str = "paused";

@@ -23,7 +23,7 @@ use crate::query::history::head;
 use crate::query::overlay::{self, Direction};
 
 /// The transaction in which one command is applied.
-pub struct Txn<'a> {
+pub(crate) struct Txn<'a> {
     base: &'a dyn MetaRead,
     writes: Writes,
     /// Ranges of the `sys` table in which this command has deleted every key.

@@ -132,12 +132,12 @@ impl Acl {
     }
 
     /// Returns whether the ACL is equivalent to plain mode bits.
-    pub fn is_minimal(&self) -> bool {
+    pub(crate) fn is_minimal(&self) -> bool {
         self.entries.len() == 3
     }
 
     /// Returns the permission bits (`0o777`) that correspond to this ACL. The mask, if any, supplies the group bits.
-    pub fn mode_bits(&self) -> u32 {
+    pub(crate) fn mode_bits(&self) -> u32 {
         let group = self.perm(AclTag::Mask).or(self.perm(AclTag::GroupObj)).unwrap_or(0);
         u32::from(self.perm(AclTag::UserObj).unwrap_or(0)) << 6
             | u32::from(group) << 3
@@ -145,7 +145,7 @@ impl Acl {
     }
 
     /// Applies new permission bits, as chmod(2) does.
-    pub fn set_mode_bits(&mut self, mode: u32) {
+    pub(crate) fn set_mode_bits(&mut self, mode: u32) {
         let masked = self.perm(AclTag::Mask).is_some();
         for entry in &mut self.entries {
             match entry.tag {
@@ -159,7 +159,7 @@ impl Acl {
     }
 
     /// Returns the access ACL and permission bits of a file that is created with `mode` under this default ACL.
-    pub fn inherit(&self, mode: u32) -> (Acl, u32) {
+    pub(crate) fn inherit(&self, mode: u32) -> (Acl, u32) {
         let mut acl = self.clone();
         let masked = acl.perm(AclTag::Mask).is_some();
         for entry in &mut acl.entries {

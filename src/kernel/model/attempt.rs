@@ -29,7 +29,7 @@ pub enum AttemptState {
 
 impl Attempt {
     /// The key of a job's mark.
-    pub fn key(job: u64) -> Key {
+    pub(crate) fn key(job: u64) -> Key {
         history_keys::key(JOURNAL, &[2, job])
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Error, Result};
 
 /// The format byte that this build writes. Values with another format byte are rejected.
-pub const VALUE_FORMAT: u8 = 1;
+pub(super) const VALUE_FORMAT: u8 = 1;
 
 /// Values up to this length are encoded on the stack, and so need only one allocation.
 const STACK_BUFFER_BYTES: usize = 128;

@@ -44,7 +44,7 @@ pub const QUOTA: u8 = 15;
 pub const END: u8 = 16;
 
 /// Returns whether a key of the `sys` table is reserved for this module.
-pub fn is_reserved(key: &[u8]) -> bool {
+pub(crate) fn is_reserved(key: &[u8]) -> bool {
     key.first().is_some_and(|first| *first < END)
 }
 
@@ -105,7 +105,7 @@ pub fn saved(table: Table, key: &[u8], epoch: SnapshotId) -> Key {
 }
 
 /// Translates a bound of a scan of `table` into the bound for the saved values of the same keys.
-pub fn saved_bound(table: Table, bound: &[u8]) -> Key {
+pub(crate) fn saved_bound(table: Table, bound: &[u8]) -> Key {
     let key_len = match table {
         Table::Dentry | Table::Extent => 16,
         Table::Sys => 25,
@@ -159,7 +159,7 @@ pub fn unwrap(record: &Bytes) -> Option<Bytes> {
 }
 
 /// Returns the table with this number.
-pub fn table(number: u8) -> Result<Table> {
+pub(crate) fn table(number: u8) -> Result<Table> {
     let found = Table::ALL.get(usize::from(number).wrapping_sub(1));
     found.copied().ok_or_else(|| Error::Corrupt(format!("a snapshot or branch refers to unknown table {number}")))
 }

@@ -74,7 +74,7 @@ impl InodeFlags {
     /// A hash collision has occurred in this directory, so lookups need a scan.
     pub const COLLIDED: InodeFlags = InodeFlags(16);
     /// The file was created with O_TMPFILE and can still be linked.
-    pub const UNNAMED: InodeFlags = InodeFlags(32);
+    pub(crate) const UNNAMED: InodeFlags = InodeFlags(32);
     /// Another zone is mounted on this directory and hides its entries.
     pub const MOUNT: InodeFlags = InodeFlags(64);
 

@@ -38,7 +38,7 @@ pub struct JournalState {
 
 impl JournalState {
     /// The key of this record.
-    pub fn key() -> Key {
+    pub(crate) fn key() -> Key {
         history_keys::key(JOURNAL, &[])
     }
 

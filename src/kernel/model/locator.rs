@@ -20,7 +20,7 @@ impl BlobLocator {
     /// The number of bytes that one checksum covers. Part of the format.
     pub const CHUNK: u64 = 512 << 10;
     /// The prefix of all locator keys.
-    pub const PREFIX: &str = "receipt/";
+    pub(crate) const PREFIX: &str = "receipt/";
 
     /// Returns the `sys` key of a blob's locator.
     pub fn key(blob: BlobId) -> String {

@@ -78,7 +78,7 @@ impl FileLock {
     }
 
     /// Returns whether the two locks cannot be held at the same time.
-    pub fn conflicts(&self, other: &FileLock) -> bool {
+    fn conflicts(&self, other: &FileLock) -> bool {
         self.owner != other.owner
             && self.owner.flock == other.owner.flock
             && (self.exclusive || other.exclusive)
@@ -88,7 +88,7 @@ impl FileLock {
 
 impl FileLocks {
     /// Returns the held locks that conflict with `wanted`.
-    pub fn blockers<'a>(&'a self, wanted: &'a FileLock) -> impl Iterator<Item = &'a FileLock> {
+    pub(crate) fn blockers<'a>(&'a self, wanted: &'a FileLock) -> impl Iterator<Item = &'a FileLock> {
         self.held.iter().filter(move |held| held.conflicts(wanted))
     }
 
@@ -133,7 +133,7 @@ impl FileLocks {
     }
 
     /// Grants, in queue order, every request that no longer conflicts. Returns the granted requests.
-    pub fn grant(&mut self) -> Vec<LockWait> {
+    pub(crate) fn grant(&mut self) -> Vec<LockWait> {
         let mut granted = Vec::new();
         for wait in std::mem::take(&mut self.waits) {
             if self.blockers(&wait.lock).next().is_none() {
@@ -147,7 +147,7 @@ impl FileLocks {
     }
 
     /// Returns whether the request with this session and id is queued.
-    pub fn is_waiting(&self, session: LockSession, id: u64) -> bool {
+    pub(crate) fn is_waiting(&self, session: LockSession, id: u64) -> bool {
         self.waits.iter().any(|wait| wait.id == id && wait.lock.owner.session == session)
     }
 
@@ -157,7 +157,7 @@ impl FileLocks {
     }
 
     /// Returns the owners of all held and queued locks, possibly with duplicates.
-    pub fn owners(&self) -> impl Iterator<Item = &LockOwner> {
+    pub(crate) fn owners(&self) -> impl Iterator<Item = &LockOwner> {
         self.held.iter().map(|held| &held.owner).chain(self.waits.iter().map(|wait| &wait.lock.owner))
     }
 

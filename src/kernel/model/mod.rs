@@ -30,7 +30,8 @@ pub use extent::{BlobSlice, Extent};
 pub use inode::{FileKind, Inode, InodeFlags, MAX_FILE_BYTES, MAX_LINKS, mode};
 pub use journal::{Author, JournalEntry, JournalState, MAX_JOURNAL_PATH_BYTES};
 pub use locator::BlobLocator;
-pub use lock::{FileLock, FileLocks, LAST_BYTE, LockChange, LockOwner, LockSession, LockWait};
+pub use lock::{FileLock, FileLocks, LAST_BYTE, LockOwner, LockSession};
+pub(crate) use lock::{LockChange, LockWait};
 pub use mount::MountTarget;
 pub use name::Name;
 pub use placement::{FsyncLevel, Placement};
@@ -39,5 +40,6 @@ pub use snapshot::{
     Branch, BranchParent, BranchRole, HistoryHead, Hold, MAX_BRANCH_DEPTH, MAX_SNAPSHOTS, NameIndex, Pin, Retention,
     SNAPSHOTS_NAME, Schedule, Snapshot, SnapshotKind, SnapshotPoint,
 };
-pub use usage::quota::{Amount, MAX_QUOTAS, OrphanCharge, Quota, QuotaSet};
+pub(crate) use usage::quota::QuotaSet;
+pub use usage::quota::{Amount, MAX_QUOTAS, OrphanCharge, Quota};
 pub use usage::{Usage, ZoneInfo};

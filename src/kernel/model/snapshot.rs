@@ -216,7 +216,7 @@ impl Pin {
     }
 
     /// Returns the pin of `len` bytes that starts `skip` bytes into this one.
-    pub fn part(&self, skip: u64, len: u64) -> Pin {
+    pub(crate) fn part(&self, skip: u64, len: u64) -> Pin {
         Pin { len, blob_offset: self.extent().part(skip, len).blob_offset, ..*self }
     }
 

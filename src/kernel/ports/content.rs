@@ -84,12 +84,12 @@ pub trait ContentSync: Send + Sync {
     /// Makes all content written so far durable in its current location.
     fn sync(&self) -> Result<()>;
 
-    /// Background sync: gives the guarantee of [`ContentSync::sync`] when no caller is waiting for it.
+    /// Gives the guarantee of [`ContentSync::sync`] when no caller is waiting for it.
     fn background_sync(&self) -> Result<()> {
         self.sync()
     }
 
-    /// Upload in progress: returns whether most unsynced data is being uploaded to remote stores, where it will soon be
+    /// Returns whether most unsynced data is being uploaded to remote stores, where it will soon be
     /// durable. A background sync may then be postponed.
     fn is_uploading(&self) -> bool {
         false
@@ -98,7 +98,7 @@ pub trait ContentSync: Send + Sync {
     /// Returns whether the bytes of `piece` exist and match its checksum. A missing blob is `Ok(false)`.
     fn verify(&self, piece: &BlobSlice) -> Result<bool>;
 
-    /// Recovery check: verifies a slice that an earlier run wrote and that other members of a zone know about. If a
+    /// Verifies a slice that an earlier run wrote and that other members of a zone know about. If a
     /// power loss destroyed it, reads of it fail from now on, so that it is fetched from those members.
     fn verify_recovered(&self, piece: &BlobSlice) -> Result<()> {
         let _ = piece;
@@ -170,26 +170,26 @@ pub trait ContentStore: ContentSync {
         false
     }
 
-    /// Prefetch: starts to fetch a range of a blob and returns at once. Returns `false` under backpressure; the caller
+    /// Starts to fetch a range of a blob and returns at once. Returns `false` under backpressure; the caller
     /// may retry later.
     fn prefetch(&self, blob: BlobId, range: Range<u64>) -> bool {
         let _ = (blob, range);
         true
     }
 
-    /// Prefetch window: returns [`ObjectStore::prefetch_window`] of the blob's store.
+    /// Returns [`ObjectStore::prefetch_window`] of the blob's store.
     fn prefetch_window(&self, blob: BlobId) -> u64 {
         let _ = blob;
         0
     }
 
-    /// Cache test: returns whether a range of a blob can be read without a request to its store.
+    /// Returns whether a range of a blob can be read without a request to its store.
     fn is_cached(&self, blob: BlobId, range: Range<u64>) -> bool {
         let _ = range;
         !self.is_remote(blob)
     }
 
-    /// Blob locator: returns where one of this node's blobs is, once it is in a store that other nodes may be able to
+    /// Returns where one of this node's blobs is, once it is in a store that other nodes may be able to
     /// reach.
     fn locator(&self, blob: BlobId) -> Option<BlobLocator> {
         let _ = blob;
@@ -209,7 +209,7 @@ pub trait ContentStore: ContentSync {
         false
     }
 
-    /// Pending upload: returns whether a blob belongs in a remote store but exists only on this machine.
+    /// Returns whether a blob belongs in a remote store but exists only on this machine.
     fn is_pending_upload(&self, blob: BlobId) -> bool {
         let _ = blob;
         false
@@ -245,7 +245,7 @@ pub trait ContentStore: ContentSync {
     /// Reports that a file's last handle was closed, so that its write stream can be closed too.
     fn closed(&self, ino: Ino);
 
-    /// Fragmentation hint: reports that a range of a file in the volume's own zone was read sequentially and consists
+    /// Reports that a range of a file in the volume's own zone was read sequentially and consists
     /// of many small extents.
     fn note_fragmented(&self, ino: Ino, range: Range<u64>);
 

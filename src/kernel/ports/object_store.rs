@@ -156,13 +156,13 @@ pub trait ObjectStore: Send + Sync {
             Ok(())
         })
     }
-    /// Prefetch: starts to fetch a range of a blob whose length is `len`, without waiting. Returns `false` under
+    /// Starts to fetch a range of a blob whose length is `len`, without waiting. Returns `false` under
     /// backpressure; the caller may retry later.
     fn prefetch(&self, id: BlobId, len: u64, range: Range<u64>) -> bool {
         let _ = (id, len, range);
         true
     }
-    /// Prefetch window: returns how many bytes ahead of a reader are currently worth prefetching, or 0 if unknown.
+    /// Returns how many bytes ahead of a reader are currently worth prefetching, or 0 if unknown.
     fn prefetch_window(&self) -> u64 {
         0
     }
@@ -186,7 +186,7 @@ pub trait ObjectStore: Send + Sync {
     }
     /// Lists at most `limit` blobs with ids above `after`, in ascending order.
     fn list<'a>(&'a self, after: BlobId, limit: usize) -> BoxFuture<'a, Result<Vec<Listed>>>;
-    /// Uncached read: reads a range from the store itself, bypassing any local cache.
+    /// Reads a range from the store itself, bypassing any local cache.
     fn get_uncached<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         self.get(id, range)
     }
@@ -213,7 +213,7 @@ pub trait ObjectStore: Send + Sync {
     fn cache_limit(&self) -> Option<u64> {
         None
     }
-    /// Invalidate: reports that the data read from this range is corrupt. A cached copy of it is not used again.
+    /// Reports that the data read from this range is corrupt. A cached copy of it is not used again.
     fn invalidate(&self, id: BlobId, range: Range<u64>) {
         let _ = (id, range);
     }
@@ -227,14 +227,14 @@ pub trait ObjectStore: Send + Sync {
     fn address(&self) -> Option<String> {
         None
     }
-    /// Peer store: returns a read-only client for the store with this [`ObjectStore::address`], if it is in the same
+    /// Returns a read-only client for the store with this [`ObjectStore::address`], if it is in the same
     /// bucket and uses the same encoding. The client shares this store's credentials, limits and counters. It has no
     /// cache, and its futures never block.
     fn peer_store(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
         let _ = address;
         None
     }
-    /// Statistics: returns the counters since the store was opened, or `None` if its requests cost nothing.
+    /// Returns the counters since the store was opened, or `None` if its requests cost nothing.
     fn stats(&self) -> Option<StoreStats> {
         None
     }
@@ -251,7 +251,7 @@ pub trait ObjectStore: Send + Sync {
         let _ = id;
         Box::pin(std::future::ready(Ok(None)))
     }
-    /// Block size: returns the size to which reads should be rounded, because a smaller read costs the same. A power of
+    /// Returns the size to which reads should be rounded, because a smaller read costs the same. A power of
     /// two from 4 KiB to 64 KiB.
     fn block_size(&self) -> u64 {
         64 << 10

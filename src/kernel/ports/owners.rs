@@ -12,7 +12,7 @@ use crate::model::{Acl, AclEntry, AclTag, Inode, InodeFlags};
 
 /// The id that stands for a user or group that this machine does not have. It is not that of `nobody`, because
 /// programs run as that user and would get the owner's rights.
-pub const UNKNOWN_ID: u32 = u32::MAX - 1;
+const UNKNOWN_ID: u32 = u32::MAX - 1;
 
 /// Whether an id is that of a user or of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -48,7 +48,7 @@ pub enum Owners {
 
 impl Owners {
     /// An inode as this machine sees it.
-    pub fn show(&self, stored: Inode) -> Inode {
+    pub(crate) fn show(&self, stored: Inode) -> Inode {
         let (uid, gid) = (self.owner(IdKind::User, stored.uid), self.owner(IdKind::Group, stored.gid));
         let mut inode = Inode { uid, gid, mode: Owners::safe_mode(stored.mode, stored.is_dir()), rdev: 0, ..stored };
         inode.flags.set(InodeFlags::CAPABILITY, false);
@@ -56,12 +56,12 @@ impl Owners {
     }
 
     /// `mode` without the bits that would run a program as its owner or group.
-    pub fn safe_mode(mode: u32, is_dir: bool) -> u32 {
+    pub(crate) fn safe_mode(mode: u32, is_dir: bool) -> u32 {
         if is_dir { mode } else { mode & !(S_ISUID | S_ISGID) }
     }
 
     /// Rejects device nodes, except whiteouts, which lead to no device.
-    pub fn check_kind(kind: &NewKind) -> Result<()> {
+    pub(crate) fn check_kind(kind: &NewKind) -> Result<()> {
         match kind {
             NewKind::CharDevice(1..) | NewKind::BlockDevice(_) => Err(Error::NotPermitted),
             _ => Ok(()),
@@ -69,7 +69,7 @@ impl Owners {
     }
 
     /// The id to store in a file that `local` creates.
-    pub fn creator(&self, kind: IdKind, local: u32) -> Result<u32> {
+    pub(crate) fn creator(&self, kind: IdKind, local: u32) -> Result<u32> {
         match self {
             // Builds without the mapping show this id.
             Owners::Sole { .. } => Ok(local),
@@ -78,7 +78,7 @@ impl Owners {
     }
 
     /// The id to store for a chown from `stored` to the local id `wanted`. `None` leaves it as it is.
-    pub fn chown(&self, kind: IdKind, stored: u32, wanted: Option<u32>) -> Result<Option<u32>> {
+    pub(crate) fn chown(&self, kind: IdKind, stored: u32, wanted: Option<u32>) -> Result<Option<u32>> {
         match (self, wanted.filter(|wanted| *wanted != self.owner(kind, stored))) {
             (_, None) => Ok(None),
             (Owners::Sole { .. }, Some(_)) => Err(Error::NotPermitted),
@@ -87,13 +87,13 @@ impl Owners {
     }
 
     /// An ACL as this machine sees it: without the entries of users and groups that it does not have.
-    pub fn show_acl(&self, stored: &Acl) -> Result<Acl> {
+    pub(crate) fn show_acl(&self, stored: &Acl) -> Result<Acl> {
         Acl::from_entries(stored.entries().iter().filter_map(|entry| self.show_entry(entry)).collect())
     }
 
     /// The ACL to store in place of `old`. The entries that this machine cannot see are kept, unless `wanted` is
     /// equivalent to mode bits.
-    pub fn store_acl(&self, wanted: &Acl, old: Option<&Acl>) -> Result<Acl> {
+    pub(crate) fn store_acl(&self, wanted: &Acl, old: Option<&Acl>) -> Result<Acl> {
         let store = |entry: &AclEntry| match (self, id_kind(entry)) {
             (_, None) => Ok(*entry),
             (Owners::Sole { .. }, Some(_)) => Err(Error::NotSupported),

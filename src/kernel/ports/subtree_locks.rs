@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 static HELD_ANYWHERE: AtomicUsize = AtomicUsize::new(0);
 
 /// Returns whether any zone has a locked tree, which spares most calls the search for their own zone's locks.
-pub fn is_any_held() -> bool {
+pub(crate) fn is_any_held() -> bool {
     HELD_ANYWHERE.load(Ordering::SeqCst) > 0
 }
 
@@ -77,7 +77,7 @@ impl SubtreeLocks {
     }
 
     /// Returns the locks that are held.
-    pub fn held(&self) -> Vec<HeldSubtree> {
+    pub(crate) fn held(&self) -> Vec<HeldSubtree> {
         self.held.lock().clone()
     }
 
@@ -178,7 +178,7 @@ impl SubtreeLocks {
 
 impl SubtreeGuard<'_> {
     /// Records that the owner has made progress.
-    pub fn advance(&self) {
+    pub(crate) fn advance(&self) {
         let mut held = self.locks.held.lock();
         held.iter_mut().filter(|lock| lock.owner == self.owner).for_each(|lock| lock.advanced = Instant::now());
     }

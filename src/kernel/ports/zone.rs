@@ -122,7 +122,7 @@ pub trait Zone: Send + Sync {
         self.sync()
     }
 
-    /// GC barrier: syncs, and guarantees that recovery will never again need the content that earlier commands refer
+    /// Syncs, and guarantees that recovery will never again need the content that earlier commands refer
     /// to. Blobs that those commands dropped can then be deleted.
     ///
     /// The WAL learns that a record was durable only from later records, and recovery verifies the content of all other
@@ -203,7 +203,7 @@ pub trait Zone: Send + Sync {
         None
     }
 
-    /// Access check: returns whether this zone has been granted a range of a blob. Only granted ranges may be copied on
+    /// Returns whether this zone has been granted a range of a blob. Only granted ranges may be copied on
     /// its behalf. An extent is not proof of a grant, because other nodes can create extents too.
     fn is_granted(&self, blob: BlobId, offset: u64, len: u64) -> bool {
         let _ = (blob, offset, len);
@@ -222,7 +222,7 @@ pub trait Zone: Send + Sync {
         Ok(None)
     }
 
-    /// Write-behind: returns the buffer that batches writes, or `None` if proposing each write is cheap.
+    /// Returns the buffer that batches writes, or `None` if proposing each write is cheap.
     fn write_behind(&self) -> Option<&dyn WriteBehind> {
         None
     }

@@ -111,12 +111,12 @@ impl BlobLog {
     }
 
     /// The position after the last change.
-    pub fn end(&self) -> BlobCursor {
+    fn end(&self) -> BlobCursor {
         self.end
     }
 
     /// The blobs whose records have been written or deleted after `cursor`, or `None` if that is not known.
-    pub fn changed_since(&self, cursor: BlobCursor) -> Option<Vec<BlobId>> {
+    fn changed_since(&self, cursor: BlobCursor) -> Option<Vec<BlobId>> {
         if cursor.log != self.end.log || cursor.change < self.forgotten {
             return None;
         }

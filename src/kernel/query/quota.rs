@@ -19,7 +19,7 @@ pub struct QuotaDirs(Bytes);
 
 impl QuotaDirs {
     /// Reads the list, which exists only while there are quotas.
-    pub fn read(state: &dyn MetaRead) -> Result<Option<QuotaDirs>> {
+    pub(crate) fn read(state: &dyn MetaRead) -> Result<Option<QuotaDirs>> {
         Ok(state.get(Table::Sys, &[QUOTA])?.map(QuotaDirs))
     }
 
@@ -29,12 +29,12 @@ impl QuotaDirs {
     }
 
     /// Whether a directory has a quota.
-    pub fn contains(&self, dir: Ino) -> bool {
+    pub(crate) fn contains(&self, dir: Ino) -> bool {
         self.0.as_chunks().0.binary_search(&dir.0.to_be_bytes()).is_ok()
     }
 
     /// The directories, in order.
-    pub fn iter(&self) -> impl Iterator<Item = Ino> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Ino> {
         self.0.as_chunks().0.iter().map(|dir| Ino(u64::from_be_bytes(*dir)))
     }
 }
@@ -84,12 +84,12 @@ pub(crate) struct QuotaResolver<'a> {
 }
 
 impl<'a> QuotaResolver<'a> {
-    pub fn new(state: &'a dyn MetaRead, dirs: &'a QuotaDirs) -> QuotaResolver<'a> {
+    pub(crate) fn new(state: &'a dyn MetaRead, dirs: &'a QuotaDirs) -> QuotaResolver<'a> {
         QuotaResolver { state, dirs, known: BTreeMap::new() }
     }
 
     /// The quotas that cover the entries of a directory, innermost first.
-    pub fn inside(&mut self, dir: Ino) -> Result<QuotaSet> {
+    pub(crate) fn inside(&mut self, dir: Ino) -> Result<QuotaSet> {
         if self.dirs.contains(Quota::WHOLE_BRANCH) {
             return Ok(QuotaSet::from([Quota::WHOLE_BRANCH]));
         }
@@ -108,7 +108,7 @@ impl<'a> QuotaResolver<'a> {
         Ok(found)
     }
 
-    pub fn charge(&mut self, ino: Ino, inode: Option<&Inode>) -> Result<Charge> {
+    pub(crate) fn charge(&mut self, ino: Ino, inode: Option<&Inode>) -> Result<Charge> {
         let Some(inode) = inode else { return Ok(Charge::default()) };
         if inode.nlink == 0 {
             let charge = |orphan: OrphanCharge| Charge { amount: orphan.amount(inode), quotas: orphan.quotas };

@@ -1,6 +1,6 @@
-//! Traversal of a zone's tree: up with [`ancestors`] and [`trace_path`], and down with [`walk`].
+//! Traversal of a zone's tree: up with `ancestors` and [`trace_path`], and down with [`walk`].
 //!
-//! Directories can nest to any depth, so only a path has a bound, [`MAX_PATH_DEPTH`]. Damaged metadata can form a cycle,
+//! Directories can nest to any depth, so only a path has a bound, `MAX_PATH_DEPTH`. Damaged metadata can form a cycle,
 //! and so can names that were read at different times. Every traversal here ends all the same.
 
 use std::collections::HashSet;
@@ -19,17 +19,17 @@ use crate::ports::metastore::{MetaRead, Table};
 use crate::ports::zone::Zone;
 
 /// The maximum number of names that [`trace_path`] collects.
-pub const MAX_PATH_DEPTH: usize = 65_536;
+const MAX_PATH_DEPTH: usize = 65_536;
 
 /// Yields `dir` and the directories above it, innermost first. It ends with the root, or with an inode that is not an
 /// existing directory. In a cycle it may repeat directories before it ends.
-pub fn ancestors(state: &dyn MetaRead, dir: Ino) -> impl Iterator<Item = Result<Ino>> {
+pub(crate) fn ancestors(state: &dyn MetaRead, dir: Ino) -> impl Iterator<Item = Result<Ino>> {
     ancestors_by(dir, move |at| Ok(state.inode(at)?.filter(Inode::is_dir).map(|inode| inode.parent)))
 }
 
 /// Yields `start` and its ancestors according to `parent_of`, up to an inode that has no parent or is its own. It ends
 /// after an error, and in a cycle after fewer than three steps for each inode that it has met.
-pub fn ancestors_by(
+pub(crate) fn ancestors_by(
     start: Ino,
     mut parent_of: impl FnMut(Ino) -> Result<Option<Ino>>,
 ) -> impl Iterator<Item = Result<Ino>> {
@@ -54,7 +54,7 @@ pub fn ancestors_by(
 }
 
 /// Returns whether `dir` is among `ancestors`, and reads no further than it.
-pub fn includes(mut ancestors: impl Iterator<Item = Result<Ino>>, dir: Ino) -> Result<bool> {
+pub(crate) fn includes(mut ancestors: impl Iterator<Item = Result<Ino>>, dir: Ino) -> Result<bool> {
     Ok(ancestors.find(|at| at.is_err() || *at == Ok(dir)).transpose()?.is_some())
 }
 
@@ -67,7 +67,7 @@ pub struct TracedPath {
     pub names: Vec<Bytes>,
 }
 
-/// Follows names up from `ino` until `name_of` has none, they form a cycle, or there are [`MAX_PATH_DEPTH`] of them.
+/// Follows names up from `ino` until `name_of` has none, they form a cycle, or there are `MAX_PATH_DEPTH` of them.
 pub fn trace_path(ino: Ino, mut name_of: impl FnMut(Ino) -> Result<Option<InodeName>>) -> Result<TracedPath> {
     let mut names = Vec::new();
     let parent_of = |at| {
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn ancestors_and_walks_read_a_real_zone() {
-        let fs = NexusFs::builder(Arc::new(TestMetastore::default())).build().unwrap();
+        let fs = NexusFs::with_metastore(Arc::new(TestMetastore::default())).unwrap();
         let outer = fs.mknod(&Caller::ROOT, FileId::ROOT, b"outer", NewKind::Directory, 0o755).unwrap().node;
         let inner = fs.mknod(&Caller::ROOT, outer, b"inner", NewKind::Directory, 0o755).unwrap().node;
         let (zone, _) = fs.router().resolve(FileId::ROOT).unwrap();

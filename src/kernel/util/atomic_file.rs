@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 
 /// What a replacement syncs, and so what a power cut can leave.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum SyncScope {
     /// Nothing. A power cut may leave the file empty or incomplete.
     Unsynced,

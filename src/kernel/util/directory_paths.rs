@@ -14,15 +14,15 @@ pub struct DirectoryPaths(Mutex<IdMap<u64, Bytes>>);
 
 impl DirectoryPaths {
     /// Longer paths are not kept.
-    pub const MAX_PATH_BYTES: usize = 512;
+    pub(crate) const MAX_PATH_BYTES: usize = 512;
 
     /// Returns the path of a directory. That of the root is empty.
-    pub fn get(&self, dir: u64) -> Option<Bytes> {
+    pub(crate) fn get(&self, dir: u64) -> Option<Bytes> {
         self.0.lock().get(&dir).cloned()
     }
 
     /// Adds a directory, unless its parent is missing. The root is its own parent.
-    pub fn insert(&self, dir: u64, parent: u64, path: &[u8]) {
+    pub(crate) fn insert(&self, dir: u64, parent: u64, path: &[u8]) {
         let mut paths = self.0.lock();
         if paths.len() >= MAX_DIRECTORIES {
             paths.clear();

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The names of the failpoints of content and zones. Those for blobs come first, in the order of a blob's life cycle.
-pub const STEPS: [&str; 13] = [
+const STEPS: [&str; 13] = [
     // A segment's checksums have been written.
     "seal.summed",
     // The segment's object has been stored.

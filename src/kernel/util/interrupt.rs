@@ -72,7 +72,7 @@ pub(crate) struct Killable {
 }
 
 impl Killable {
-    pub fn enter() -> Killable {
+    pub(crate) fn enter() -> Killable {
         Killable { was_killable: IS_KILLABLE.replace(true) }
     }
 }

@@ -14,7 +14,6 @@ use crate::error::{Error, Result};
 
 /// What a diff, merge, restore, undo or join is doing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum Progress {
     /// It waits for another operation on the same directory.
     Waiting,

@@ -39,7 +39,8 @@ impl<'a> Engine<'a> {
     }
 
     /// Adds tuples that are not stored. Each replaces a stored tuple with the same object, relation and user.
-    pub fn with_contextual_tuples(mut self, tuples: &'a [Tuple]) -> Self {
+    #[cfg(test)]
+    pub(crate) fn with_contextual_tuples(mut self, tuples: &'a [Tuple]) -> Self {
         self.inputs.contextual = tuples;
         self
     }

@@ -11,7 +11,7 @@ use nexus_kernel::fs::Attr;
 use crate::wire::{self, MAX_GRANTED_FILES, pb};
 
 /// How long Linux may cache a directory. It saves two requests for each component of a path.
-pub const DIRECTORY_TTL: Duration = Duration::from_millis(10);
+pub(super) const DIRECTORY_TTL: Duration = Duration::from_millis(10);
 /// How long Linux may really do so, because it counts in ticks.
 const DIRECTORY_TTL_ROUNDED: Duration = Duration::from_millis(40);
 /// How many lookups the retry of a refused call may take. A limit in time would run out during an outage.
@@ -41,7 +41,7 @@ enum Walk {
 }
 
 #[derive(Default)]
-pub struct Cache {
+pub(crate) struct Cache {
     nodes: HashMap<FileId, Node>,
     names: HashMap<(FileId, Bytes), FileId>,
     lease_end: Option<Instant>,
@@ -52,29 +52,29 @@ pub struct Cache {
 }
 
 impl Cache {
-    pub fn has_lease(&self) -> bool {
+    pub(super) fn has_lease(&self) -> bool {
         self.lease_end.is_some_and(|end| Instant::now() < end)
     }
 
-    pub fn extend_lease(&mut self, end: Instant) {
+    pub(super) fn extend_lease(&mut self, end: Instant) {
         self.lease_end = Some(end);
     }
 
     /// Drops everything, because revocations may be missed from now on.
-    pub fn end_lease(&mut self) {
+    pub(super) fn end_lease(&mut self) {
         self.lease_end = None;
         self.clear();
     }
 
-    pub fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         (self.nodes, self.names) = Default::default();
     }
 
-    pub fn moves(&self) -> u64 {
+    pub(super) fn moves(&self) -> u64 {
         self.moves
     }
 
-    pub fn revoke(&mut self, message: &pb::ServerMessage) {
+    pub(super) fn revoke(&mut self, message: &pb::ServerMessage) {
         if message.revoke_all || self.nodes.len() > 2 * MAX_GRANTED_FILES {
             self.clear();
         }
@@ -95,7 +95,7 @@ impl Cache {
         }
     }
 
-    pub fn grant(&mut self, grant: &pb::Grant) {
+    pub(super) fn grant(&mut self, grant: &pb::Grant) {
         let Ok(attr) = wire::attr_from_wire(grant.attr.as_ref()) else { return };
         let node = self.nodes.entry(attr.node).or_default();
         let expires = (grant.ttl_ms > 0).then(|| Instant::now() + Duration::from_millis(grant.ttl_ms.into()));
@@ -122,23 +122,23 @@ impl Cache {
         self.nodes.get(&file).filter(is_current).filter(|_| self.has_lease())
     }
 
-    pub fn attr(&self, file: FileId) -> Option<Attr> {
+    pub(super) fn attr(&self, file: FileId) -> Option<Attr> {
         self.node(file)?.attr
     }
 
     /// The attributes of a file whose changes the server reports.
-    pub fn watched_attr(&self, file: FileId) -> Option<Attr> {
+    pub(super) fn watched_attr(&self, file: FileId) -> Option<Attr> {
         self.node(file).filter(|node| node.expires.is_none())?.attr
     }
 
     /// Whether Linux may cache the file's name for [`DIRECTORY_TTL`].
-    pub fn is_stable_directory(&self, file: FileId) -> bool {
+    pub(super) fn is_stable_directory(&self, file: FileId) -> bool {
         let is_named = |node: &&Node| file == FileId::ROOT || !node.names.is_empty();
         self.node(file).filter(is_named).and_then(|node| node.attr).is_some_and(|attr| attr.inode.is_dir())
     }
 
     /// Whether a path from the root consists of the names of `dir` and the directories above it, and so has no link.
-    pub fn is_path_of(&self, mut dir: FileId, path: &Path) -> bool {
+    pub(super) fn is_path_of(&self, mut dir: FileId, path: &Path) -> bool {
         for name in path.iter().rev() {
             match self.node(dir).and_then(|node| node.names.last()) {
                 Some((parent, known)) if known == name.as_encoded_bytes() => dir = *parent,
@@ -148,16 +148,16 @@ impl Cache {
         dir == FileId::ROOT
     }
 
-    pub fn version(&self, file: FileId) -> Option<u64> {
+    pub(super) fn version(&self, file: FileId) -> Option<u64> {
         self.nodes.get(&file)?.version
     }
 
-    pub fn set_version(&mut self, file: FileId, version: Option<u64>) {
+    pub(super) fn set_version(&mut self, file: FileId, version: Option<u64>) {
         self.nodes.entry(file).and_modify(|node| node.version = version);
     }
 
     /// Resolves a name for a thread. The absence of a name is never cached, so that an open finds every new file.
-    pub fn lookup(&mut self, thread: u64, dir: FileId, name: &Bytes) -> Option<Attr> {
+    pub(super) fn lookup(&mut self, thread: u64, dir: FileId, name: &Bytes) -> Option<Attr> {
         match self.walks.get_mut(&thread) {
             Some(Walk::Retry(0)) => drop(self.walks.remove(&thread)),
             Some(Walk::Retry(left)) => {
@@ -175,7 +175,7 @@ impl Cache {
     }
 
     /// The value of `Request.resolved_at` for a thread's call. `is_last` means that the call ends its walk.
-    pub fn resolved_at(&mut self, thread: u64, is_last: bool) -> Option<u64> {
+    pub(super) fn resolved_at(&mut self, thread: u64, is_last: bool) -> Option<u64> {
         let (is_retrying, latest) =
             (matches!(self.walks.get(&thread), Some(Walk::Retry(_))), self.moves_known_to_linux());
         let since = if let Some(Walk::Since(since)) = self.walks.get(&thread) { *since } else { latest };
@@ -186,7 +186,7 @@ impl Cache {
     }
 
     /// Records that a thread's call was refused for its path.
-    pub fn refused(&mut self, thread: u64) {
+    pub(super) fn refused(&mut self, thread: u64) {
         self.remember(thread, Walk::Retry(RETRY_LOOKUPS));
     }
 

@@ -35,7 +35,7 @@ const RETRYING: &[c_long] = &[
 ];
 
 /// Identifies the thread that resolves a path: the caller of a FUSE request, or else this one.
-pub fn thread_of(ctx: &RequestContext) -> u64 {
+pub(super) fn thread_of(ctx: &RequestContext) -> u64 {
     match ctx.pid {
         0 => BuildHasherDefault::<DefaultHasher>::default().hash_one(std::thread::current().id()),
         pid => pid.into(),
@@ -43,7 +43,7 @@ pub fn thread_of(ctx: &RequestContext) -> u64 {
 }
 
 /// Whether the caller is known to try again if a lookup is stale.
-pub fn retries_lookups(ctx: &RequestContext) -> bool {
+pub(super) fn retries_lookups(ctx: &RequestContext) -> bool {
     if ctx.pid == 0 {
         return true;
     }
@@ -51,7 +51,7 @@ pub fn retries_lookups(ctx: &RequestContext) -> bool {
 }
 
 /// Returns the absolute path of the file that the caller is creating with `O_EXCL`, if that is known. It may have links.
-pub fn exclusively_created(ctx: &RequestContext) -> Option<PathBuf> {
+pub(super) fn exclusively_created(ctx: &RequestContext) -> Option<PathBuf> {
     // Every lookup that the cache misses comes here, so this does not wait.
     let SystemCall { number, arguments } = SystemCall::of(ctx.pid, Duration::ZERO)?;
     let [dir, address, flags, ..] = *arguments.as_slice() else { return None };

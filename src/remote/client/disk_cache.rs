@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use ring::digest;
 
 /// The unit of caching. The reply to an open has the first one.
-pub const BLOCK_BYTES: u64 = 128 << 10;
+pub(super) const BLOCK_BYTES: u64 = 128 << 10;
 /// The directory that has the cache, below the one that the user names. Nothing outside it is ever removed.
 const FORMAT_DIR: &str = "blocks-1";
 /// The file with the cache's size, which is locked while blocks are added or evicted.
@@ -49,7 +49,7 @@ pub struct CacheOptions {
 
 /// One version of a file's content.
 #[derive(Clone, Copy)]
-pub struct Content {
+pub(crate) struct Content {
     hash: digest::Digest,
     size_bytes: u64,
 }
@@ -59,7 +59,7 @@ struct Block {
     data: Bytes,
 }
 
-pub struct DiskCache {
+pub(crate) struct DiskCache {
     dir: PathBuf,
     /// Keeps one server from planting content for another.
     server: String,
@@ -68,7 +68,7 @@ pub struct DiskCache {
 }
 
 impl DiskCache {
-    pub fn open(options: &CacheOptions, server: String) -> io::Result<DiskCache> {
+    pub(super) fn open(options: &CacheOptions, server: String) -> io::Result<DiskCache> {
         let dir = options.dir.join(FORMAT_DIR);
         DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
         let found = dir.symlink_metadata()?;
@@ -85,7 +85,7 @@ impl DiskCache {
         Ok(DiskCache { dir, server, queued_bytes, writer: Mutex::new(Some((sender, thread))) })
     }
 
-    pub fn content(&self, zone: &[u8], ino: u64, inode: &Inode) -> Content {
+    pub(super) fn content(&self, zone: &[u8], ino: u64, inode: &Inode) -> Content {
         let Inode { ctime, mtime, size, .. } = *inode;
         let mut hash = digest::Context::new(&digest::SHA256);
         for number in [ino, ctime.sec as u64, ctime.nsec.into(), mtime.sec as u64, mtime.nsec.into(), size] {
@@ -103,12 +103,12 @@ impl DiskCache {
     }
 
     /// Whether the start of the content is cached.
-    pub fn has_start(&self, content: &Content) -> bool {
+    pub(super) fn has_start(&self, content: &Content) -> bool {
         self.path(content, 0).exists()
     }
 
     /// Fills `out` as a read of the file would, if all its blocks are cached and intact.
-    pub fn read(&self, content: &Content, offset: u64, out: &mut [u8]) -> Option<usize> {
+    pub(super) fn read(&self, content: &Content, offset: u64, out: &mut [u8]) -> Option<usize> {
         let end = content.size_bytes.min(offset.saturating_add(out.len() as u64));
         let mut at = offset;
         while at < end {
@@ -123,7 +123,7 @@ impl DiskCache {
     }
 
     /// Has the whole blocks in `data`, which starts at `offset`, written in the background.
-    pub fn insert(&self, content: &Content, offset: u64, data: &Bytes) {
+    pub(super) fn insert(&self, content: &Content, offset: u64, data: &Bytes) {
         let writer = self.writer.lock();
         let Some((sender, _)) = &*writer else { return };
         for index in offset.div_ceil(BLOCK_BYTES).. {
@@ -142,7 +142,7 @@ impl DiskCache {
     }
 
     /// Writes the blocks that are waiting, and takes no more.
-    pub fn close(&self) {
+    pub(super) fn close(&self) {
         let writer = self.writer.lock().take();
         if let Some((sender, thread)) = writer {
             drop(sender);

@@ -61,7 +61,7 @@ impl Endpoint {
     }
 
     /// Returns this endpoint with the token that a file has now, if that is another one. Only a regular file is read.
-    pub fn renewed_from(&self, token_file: &std::path::Path) -> Option<Endpoint> {
+    pub(super) fn renewed_from(&self, token_file: &std::path::Path) -> Option<Endpoint> {
         let Endpoint::Servers { addresses, token: old, ca_file } = self else { return None };
         let text = token_file.is_file().then(|| nexus_kernel::util::text::read_small(token_file).ok())??;
         let token = Some(text.trim()).filter(|token| !token.is_empty() && token != old)?.to_owned();
@@ -168,13 +168,13 @@ impl tower_service::Service<http::Uri> for Once {
 }
 
 /// Opens connections to an endpoint.
-pub struct Dialer {
+pub(crate) struct Dialer {
     pub endpoint: Endpoint,
     tls: Option<(Arc<ClientConfig>, AsciiMetadataValue)>,
 }
 
 impl Dialer {
-    pub fn new(endpoint: &Endpoint) -> Result<Dialer, ConnectError> {
+    pub(super) fn new(endpoint: &Endpoint) -> Result<Dialer, ConnectError> {
         let invalid = |message: &dyn ToString| ConnectError::new(ConnectErrorKind::Invalid, message.to_string());
         let Endpoint::Servers { addresses, token, ca_file } = endpoint else {
             return Ok(Dialer { endpoint: endpoint.clone(), tls: None });
@@ -190,12 +190,12 @@ impl Dialer {
     }
 
     /// The number of addresses.
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         if let Endpoint::Servers { addresses, .. } = &self.endpoint { addresses.len() } else { 1 }
     }
 
     /// The server at an index, for messages.
-    pub fn name(&self, index: usize) -> String {
+    pub(super) fn name(&self, index: usize) -> String {
         self.address(index).map_or("the daemon".to_owned(), |address| printable(address).to_string())
     }
 
@@ -205,13 +205,13 @@ impl Dialer {
     }
 
     /// Wraps a message in a request with the token.
-    pub fn request<T>(&self, message: T) -> Request<T> {
+    pub(super) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         self.tls.as_ref().map(|(_, header)| request.metadata_mut().insert("authorization", header.clone()));
         request
     }
 
-    pub async fn dial(&self, index: usize) -> Result<FileSystemClient<Channel>, ConnectError> {
+    pub(super) async fn dial(&self, index: usize) -> Result<FileSystemClient<Channel>, ConnectError> {
         let name = self.name(index);
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, self.open(index, &name)).await;
         let stream = stream.map_err(|_| ConnectError::unreachable(&name, "it does not answer"))??;
@@ -269,13 +269,13 @@ impl Dialer {
 }
 
 /// Returns the most telling of the errors of several addresses.
-pub fn most_telling(errors: Vec<ConnectError>) -> ConnectError {
+pub(super) fn most_telling(errors: Vec<ConnectError>) -> ConnectError {
     let kind = errors.iter().map(|error| error.kind).max().unwrap_or(ConnectErrorKind::Unreachable);
     let messages: Vec<_> = errors.into_iter().filter(|error| error.kind == kind).map(|error| error.message).collect();
     ConnectError::new(kind, messages.join("; "))
 }
 
-pub fn new_runtime() -> Result<tokio::runtime::Runtime, ConnectError> {
+pub(super) fn new_runtime() -> Result<tokio::runtime::Runtime, ConnectError> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name("remote").enable_all().build();
     runtime.map_err(|error| ConnectError::new(ConnectErrorKind::Unreachable, format!("cannot start a thread: {error}")))

@@ -41,14 +41,14 @@ struct File {
 }
 
 #[derive(Default)]
-pub struct Handles {
+pub(crate) struct Handles {
     open: HashMap<u64, Open>,
     files: HashMap<FileId, File>,
 }
 
 /// The handles of a client, for the process that takes its session over.
 #[derive(Serialize, Deserialize)]
-pub struct SavedHandles {
+pub(crate) struct SavedHandles {
     open: Vec<SavedOpen>,
     locks: Vec<(FileId, FileLocks)>,
 }
@@ -68,7 +68,7 @@ struct SavedOpen {
 
 impl Handles {
     /// Returns `None` if a handle has an error to report.
-    pub fn save(&self) -> Option<SavedHandles> {
+    pub(super) fn save(&self) -> Option<SavedHandles> {
         let save = |(handle, open): (&u64, &Open)| {
             open.write_error.is_none().then(|| SavedOpen {
                 handle: *handle,
@@ -85,7 +85,7 @@ impl Handles {
         Some(SavedHandles { open: self.open.iter().map(save).collect::<Option<_>>()?, locks })
     }
 
-    pub fn restore(saved: SavedHandles) -> Handles {
+    pub(super) fn restore(saved: SavedHandles) -> Handles {
         let mut handles = Handles::default();
         for SavedOpen { handle, file, flags, writes_through, is_dirty, owners, is_lost, is_interrupted } in saved.open {
             let flags = flags.map(|flags| pb::OpenFlags::decode(&*flags).unwrap_or_default());
@@ -103,116 +103,116 @@ impl Handles {
         handles
     }
 
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.open.len()
     }
 
-    pub fn is_open(&self, file: FileId) -> bool {
+    pub(super) fn is_open(&self, file: FileId) -> bool {
         self.files.contains_key(&file)
     }
 
-    pub fn can_read(&self, handle: u64) -> bool {
+    pub(super) fn can_read(&self, handle: u64) -> bool {
         self.open.get(&handle).is_some_and(|open| open.lost.is_none() && open.flags.is_some_and(|flags| flags.read))
     }
 
     /// Adds a handle that a delegation has allowed.
-    pub fn insert_predicted(&mut self, handle: u64, file: FileId, flags: pb::OpenFlags) {
+    pub(super) fn insert_predicted(&mut self, handle: u64, file: FileId, flags: pb::OpenFlags) {
         self.insert(handle, file, Some(flags), true).is_predicted = true;
     }
 
-    pub fn mark_unlinked(&mut self, file: FileId) {
+    pub(super) fn mark_unlinked(&mut self, file: FileId) {
         self.files.entry(file).and_modify(|file| file.is_unlinked = true);
     }
 
     /// Whether a handle is lost because its file had no name when the server's process ended.
-    pub fn is_gone(&self, handle: u64) -> bool {
+    pub(super) fn is_gone(&self, handle: u64) -> bool {
         let open = self.open.get(&handle).filter(|open| open.lost == Some(Error::Stale));
         open.and_then(|open| self.files.get(&open.file)).is_some_and(|file| file.is_unlinked)
     }
 
     /// Makes all further calls through a handle fail.
-    pub fn lose(&mut self, handle: u64, error: &Error) {
+    pub(super) fn lose(&mut self, handle: u64, error: &Error) {
         self.open.entry(handle).and_modify(|open| open.lost = Some(error.clone()));
     }
 
     /// Closes a descriptor without the server, and returns the error that it has to report.
-    pub fn close_locally(&mut self, handle: u64) -> Result<()> {
+    pub(super) fn close_locally(&mut self, handle: u64) -> Result<()> {
         let open = self.open.get_mut(&handle).ok_or(Error::BadHandle)?;
         open.awaits_close = false;
         open.lost.clone().or(open.write_error.clone()).map_or(Ok(()), Err)
     }
 
     /// Fails if the handle is unknown or lost.
-    pub fn check(&self, handle: u64) -> Result<()> {
+    pub(super) fn check(&self, handle: u64) -> Result<()> {
         self.open.get(&handle).ok_or(Error::BadHandle)?.lost.clone().map_or(Ok(()), Err)
     }
 
     /// Fails unless a write through the handle can be expected to succeed.
-    pub fn check_write(&self, handle: u64) -> Result<()> {
+    pub(super) fn check_write(&self, handle: u64) -> Result<()> {
         self.check(handle)?;
         let open = self.open.get(&handle).filter(|open| open.flags.is_some_and(|flags| flags.write));
         open.ok_or(Error::BadHandle)?.write_error.clone().map_or(Ok(()), Err)
     }
 
     /// Whether closing a descriptor of the handle has anything to publish, report or unlock.
-    pub fn needs_flush(&self, handle: u64) -> bool {
+    pub(super) fn needs_flush(&self, handle: u64) -> bool {
         self.open
             .get(&handle)
             .is_some_and(|open| open.flags.is_some_and(|flags| flags.write) || self.has_locks(open.file))
     }
 
-    pub fn has_locks(&self, file: FileId) -> bool {
+    pub(super) fn has_locks(&self, file: FileId) -> bool {
         self.files.get(&file).is_some_and(|file| !file.locks.is_empty())
     }
 
-    pub fn is_locked_by(&self, file: FileId, owner: &LockOwner) -> bool {
+    pub(super) fn is_locked_by(&self, file: FileId, owner: &LockOwner) -> bool {
         self.files.get(&file).is_some_and(|file| file.locks.has(owner))
     }
 
     /// Whether a close is still to come that would report a failed change of the file.
-    pub fn is_being_written(&self, file: FileId) -> bool {
+    pub(super) fn is_being_written(&self, file: FileId) -> bool {
         let handles = self.files.get(&file).into_iter().flat_map(|file| &file.handles);
         let mut open = handles.filter_map(|handle| self.open.get(handle));
         open.any(|open| open.awaits_close && open.lost.is_none() && open.flags.is_some_and(|flags| flags.write))
     }
 
     /// A lock of this client that conflicts with `lock`.
-    pub fn conflict(&self, file: FileId, lock: &FileLock) -> Option<FileLock> {
+    pub(super) fn conflict(&self, file: FileId, lock: &FileLock) -> Option<FileLock> {
         self.files.get(&file)?.locks.first_blocker(lock)
     }
 
-    pub fn generation(&self, file: FileId) -> u64 {
+    pub(super) fn generation(&self, file: FileId) -> u64 {
         self.files.get(&file).map_or(0, |file| file.generation)
     }
 
-    pub fn changed(&mut self, file: FileId) {
+    pub(super) fn changed(&mut self, file: FileId) {
         self.files.entry(file).and_modify(|file| file.generation += 1);
     }
 
-    pub fn all_changed(&mut self) {
+    pub(super) fn all_changed(&mut self) {
         self.files.values_mut().for_each(|file| file.generation += 1);
     }
 
     /// Records that a change which was reported as done has failed. As in Linux, all handles of the file report it.
-    pub fn write_failed(&mut self, file: FileId, error: &Error) {
+    pub(super) fn write_failed(&mut self, file: FileId, error: &Error) {
         for handle in self.files.get(&file).into_iter().flat_map(|file| &file.handles) {
             self.open.entry(*handle).and_modify(|open| open.write_error = Some(error.clone()));
         }
     }
 
     /// Records that a write through a handle has returned an error.
-    pub fn mark_interrupted(&mut self, handle: u64) {
+    pub(super) fn mark_interrupted(&mut self, handle: u64) {
         self.open.entry(handle).and_modify(|open| open.is_interrupted = true);
     }
 
     /// Whether a failed write may have left the handle's file half written.
-    pub fn is_interrupted(&self, handle: u64) -> bool {
+    pub(super) fn is_interrupted(&self, handle: u64) -> bool {
         self.open.get(&handle).is_some_and(|open| open.is_interrupted || open.write_error.is_some())
     }
 
     /// Follows a request that has succeeded. Fails if it has to report an earlier error. `is_heard` means that a
     /// caller is waiting for that.
-    pub fn succeeded(&mut self, request: &pb::Request, reply: &pb::Reply, is_heard: bool) -> Result<()> {
+    pub(super) fn succeeded(&mut self, request: &pb::Request, reply: &pb::Reply, is_heard: bool) -> Result<()> {
         let (file, handle) = (FileId(request.file), request.handle);
         let new_file = FileId(reply.attr.map_or(0, |attr| attr.file));
         let writes_through = reply.opened.is_some_and(|opened| opened.writes_through);
@@ -276,7 +276,7 @@ impl Handles {
         self.files.entry(file).and_modify(|file| file.locks.clear(range));
     }
 
-    pub fn remove(&mut self, handle: u64) {
+    pub(super) fn remove(&mut self, handle: u64) {
         let Some(open) = self.open.remove(&handle) else { return };
         let Some(file) = self.files.get_mut(&open.file) else { return };
         open.owners.iter().for_each(|owner| file.locks.clear(&FileLock { owner: *owner, ..whole_file(0) }));
@@ -287,14 +287,14 @@ impl Handles {
     }
 
     /// The handles for a new session to open again.
-    pub fn to_reopen(&self) -> Vec<pb::OpenHandle> {
+    pub(super) fn to_reopen(&self) -> Vec<pb::OpenHandle> {
         let usable = self.open.iter().filter(|(_, open)| open.lost.is_none());
         usable.map(|(handle, open)| pb::OpenHandle { handle: *handle, file: open.file.0, flags: open.flags }).collect()
     }
 
     /// Records the start of a new session, which could not open `lost` again. `is_same_storage` means that the server
     /// has kept what it had not synced.
-    pub fn session_lost(&mut self, lost: &[u64], is_same_storage: bool) {
+    pub(super) fn session_lost(&mut self, lost: &[u64], is_same_storage: bool) {
         for handle in lost {
             // The request that opens a predicted one is sent again.
             if self.open.get(handle).is_some_and(|open| !open.is_predicted) {

@@ -37,7 +37,7 @@ const TOKEN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long closing waits for the server to end the session.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct Link {
+pub(crate) struct Link {
     shared: Arc<Shared>,
     runtime: Option<Runtime>,
     timeout: Duration,
@@ -66,7 +66,11 @@ struct Connection {
 
 impl Link {
     /// Starts to connect. For a new session, it waits for the first attempt.
-    pub fn connect(dialer: Dialer, options: &ConnectOptions, state: State) -> std::result::Result<Link, ConnectError> {
+    pub(super) fn connect(
+        dialer: Dialer,
+        options: &ConnectOptions,
+        state: State,
+    ) -> std::result::Result<Link, ConnectError> {
         let mut workspace = pb::Workspace { confinement: options.confinement.clone().into(), ..Default::default() };
         match &options.workspace {
             Some(Workspace::Branch(name)) => workspace.branch = name.clone(),
@@ -100,26 +104,26 @@ impl Link {
     }
 
     /// The endpoint, with the token that was last accepted.
-    pub fn endpoint(&self) -> super::endpoint::Endpoint {
+    pub(super) fn endpoint(&self) -> super::endpoint::Endpoint {
         self.shared.dialer.lock().endpoint.clone()
     }
 
-    pub fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.shared.state.lock()
     }
 
     /// How many requests calls have waited for.
-    pub fn round_trips(&self) -> u64 {
+    pub(super) fn round_trips(&self) -> u64 {
         self.round_trips.load(Ordering::Relaxed)
     }
 
     /// Has a batch of writes sent once it is due.
-    pub fn schedule_batch(&self) {
+    pub(super) fn schedule_batch(&self) {
         self.shared.new_batch.notify_one();
     }
 
     /// Waits for a call that goes on if the caller gives up.
-    pub fn watch(&self, ctx: &RequestContext, pending: &Pending) -> Result<Result<Answer>> {
+    pub(super) fn watch(&self, ctx: &RequestContext, pending: &Pending) -> Result<Result<Answer>> {
         if !pending.completion.is_awaited.swap(true, Ordering::Relaxed) {
             self.round_trips.fetch_add(1, Ordering::Relaxed);
         }
@@ -140,7 +144,7 @@ impl Link {
     }
 
     /// Waits for a call, and abandons it if the caller gives up.
-    pub fn wait(&self, ctx: &RequestContext, pending: &Pending) -> Result<Answer> {
+    pub(super) fn wait(&self, ctx: &RequestContext, pending: &Pending) -> Result<Answer> {
         self.watch(ctx, pending).unwrap_or_else(|error| {
             let mut state = self.state();
             pending.completion.wait_for(Duration::ZERO).unwrap_or_else(|| {
@@ -152,12 +156,16 @@ impl Link {
     }
 
     /// Returns the state once more may be written.
-    pub fn state_for_writing(&self, ctx: &RequestContext) -> Result<MutexGuard<'_, State>> {
+    pub(super) fn state_for_writing(&self, ctx: &RequestContext) -> Result<MutexGuard<'_, State>> {
         self.state_when(ctx, |state| !state.writes.is_congested())
     }
 
     /// Returns the state once replies have made `is_ready` true.
-    pub fn state_when(&self, ctx: &RequestContext, is_ready: impl Fn(&State) -> bool) -> Result<MutexGuard<'_, State>> {
+    pub(super) fn state_when(
+        &self,
+        ctx: &RequestContext,
+        is_ready: impl Fn(&State) -> bool,
+    ) -> Result<MutexGuard<'_, State>> {
         let start = Instant::now();
         let mut state = self.state();
         while !is_ready(&state) {
@@ -167,7 +175,7 @@ impl Link {
     }
 
     /// Waits a moment for the next message. Fails if a call that began at `start` should give up.
-    pub fn await_progress(
+    pub(super) fn await_progress(
         &self,
         ctx: &RequestContext,
         state: &mut MutexGuard<'_, State>,
@@ -178,12 +186,12 @@ impl Link {
         if is_idle && MutexGuard::unlocked(state, || ctx.is_cancelled()) { Err(Error::Interrupted) } else { Ok(()) }
     }
 
-    pub fn has_timed_out(&self) -> bool {
+    pub(super) fn has_timed_out(&self) -> bool {
         self.state().check_outage(None, self.timeout).is_err()
     }
 
     /// Ends the session, which closes its handles.
-    pub fn close(&self) {
+    pub(super) fn close(&self) {
         let mut state = self.state();
         if !std::mem::replace(&mut state.is_closed, true) {
             // The end of the session would overtake the opens that the server has yet to log.

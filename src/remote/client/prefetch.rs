@@ -18,12 +18,12 @@ const REORDER_BYTES: u64 = 2 << 20;
 
 /// A range that has been asked for. Data that is shorter ends with the file.
 #[derive(Clone)]
-pub struct Chunk {
+pub(crate) struct Chunk {
     pub range: Range<u64>,
     pub pending: Pending,
 }
 
-pub struct Prefetcher {
+pub(crate) struct Prefetcher {
     /// In order, each with the memory that it counts for.
     chunks: VecDeque<(Chunk, u64)>,
     generation: u64,
@@ -35,12 +35,12 @@ pub struct Prefetcher {
 }
 
 impl Prefetcher {
-    pub fn new(total_bytes: Arc<AtomicU64>) -> Prefetcher {
+    pub(super) fn new(total_bytes: Arc<AtomicU64>) -> Prefetcher {
         Prefetcher { chunks: VecDeque::new(), generation: 0, next: 0, streak: 0, total_bytes }
     }
 
     /// Keeps the content that came with the open.
-    pub fn preload(&mut self, chunk: Chunk, bytes: u64, generation: u64) {
+    pub(super) fn preload(&mut self, chunk: Chunk, bytes: u64, generation: u64) {
         self.generation = generation;
         if self.has_room() {
             self.push(chunk, bytes);
@@ -63,13 +63,13 @@ impl Prefetcher {
         }
     }
 
-    pub fn clear(&mut self) {
+    fn clear(&mut self) {
         self.drop_before(u64::MAX);
     }
 
     /// Returns chunks that cover `wanted` in order, and prefetches if the file is read sequentially. `current` has the
     /// file's generation and size if the server reports its changes. `ask` is told whether its range is a prefetch.
-    pub fn plan(
+    pub(super) fn plan(
         &mut self,
         wanted: Range<u64>,
         current: Option<(u64, u64)>,

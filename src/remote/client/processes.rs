@@ -10,7 +10,7 @@ use rustix::fs::{Mode, OFlags, ResolveFlags};
 const EXIT_CODE_FIELD: usize = 49;
 
 /// The /proc of a mount's callers.
-pub struct Processes {
+pub(crate) struct Processes {
     dir: OwnedFd,
     /// Most closes come from the same thread as the last, and then cost one read.
     last: Option<Thread>,
@@ -31,11 +31,11 @@ impl Thread {
 }
 
 impl Processes {
-    pub fn new(dir: OwnedFd) -> Processes {
+    pub(super) fn new(dir: OwnedFd) -> Processes {
         Processes { dir, last: None }
     }
 
-    pub fn was_killed(&mut self, thread: u32) -> bool {
+    pub(super) fn was_killed(&mut self, thread: u32) -> bool {
         // Reading `stat` waits for an exec, which may be what closes the file, so `statm` comes first.
         if self.is_exiting(thread) != Some(true) {
             return false;

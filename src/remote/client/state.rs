@@ -26,7 +26,7 @@ const MAX_SLOTS: u32 = 1024;
 
 /// A successful reply.
 #[derive(Clone, Default)]
-pub struct Answer {
+pub(crate) struct Answer {
     pub reply: Arc<pb::Reply>,
     /// The file's generation when the reply arrived, if the server reports its next change.
     pub generation: Option<u64>,
@@ -34,7 +34,7 @@ pub struct Answer {
 
 /// The result of a call, for any number of waiters.
 #[derive(Default)]
-pub struct Completion {
+pub(crate) struct Completion {
     result: Mutex<Option<Result<Answer>>>,
     done: Condvar,
     /// Whether any call has needed the result.
@@ -42,7 +42,7 @@ pub struct Completion {
 }
 
 impl Completion {
-    pub fn wait_for(&self, timeout: Duration) -> Option<Result<Answer>> {
+    pub(super) fn wait_for(&self, timeout: Duration) -> Option<Result<Answer>> {
         let mut result = self.result.lock();
         self.done.wait_while_for(&mut result, |result| result.is_none(), timeout);
         result.clone()
@@ -51,14 +51,14 @@ impl Completion {
 
 /// A call that has been submitted.
 #[derive(Clone)]
-pub struct Pending {
+pub(crate) struct Pending {
     pub sequence: u64,
     pub completion: Arc<Completion>,
 }
 
 /// Who learns the result of a call.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Audience {
+pub(crate) enum Audience {
     /// A thread that waits.
     Caller(u64),
     /// The next close or fsync of the file, since the call was reported as done.
@@ -78,7 +78,7 @@ struct Call {
 }
 
 #[derive(Default)]
-pub struct State {
+pub(crate) struct State {
     pub cache: Cache,
     pub handles: Handles,
     pub writes: Writes,
@@ -113,7 +113,7 @@ pub struct State {
 }
 
 impl State {
-    pub fn send(&self, body: Body) {
+    pub(super) fn send(&self, body: Body) {
         // If the connection has just broken, the call is sent again on the next.
         if let Some(sender) = &self.sender {
             let _ = sender.send(pb::ClientMessage { body: Some(body) });
@@ -121,7 +121,7 @@ impl State {
     }
 
     /// Queues a call. Calls are sent in this order.
-    pub fn submit(&mut self, request: pb::Request, audience: Audience) -> Pending {
+    pub(super) fn submit(&mut self, request: pb::Request, audience: Audience) -> Pending {
         self.send_predicted_batch();
         if self.publishes(&request) {
             self.writes.dirty_files().into_iter().for_each(|file| drop(self.send_batch(file)));
@@ -138,7 +138,7 @@ impl State {
     }
 
     /// Whether a request lets others go on, who must then find all that was written before, to any file.
-    pub fn publishes(&self, request: &pb::Request) -> bool {
+    fn publishes(&self, request: &pb::Request) -> bool {
         match &request.operation {
             Some(Operation::Lock(_) | Operation::Unlock(_) | Operation::Rename(_)) => true,
             Some(Operation::Flush(_) | Operation::Release(_)) => self.handles.has_locks(FileId(request.file)),
@@ -196,7 +196,7 @@ impl State {
 
     /// Records that nobody waits for a call any more. One that has not been sent never will be, unless it unlocks.
     /// Returns whether it is a change that may still take effect.
-    pub fn abandon(&mut self, sequence: u64) -> bool {
+    pub(super) fn abandon(&mut self, sequence: u64) -> bool {
         self.cancel(sequence);
         let Some(call) = self.calls.get_mut(&sequence) else { return false };
         call.audience = Audience::Nobody;
@@ -221,7 +221,7 @@ impl State {
     }
 
     /// Asks the server to stop waiting for a lock. Returns whether it can answer.
-    pub fn cancel(&mut self, sequence: u64) -> bool {
+    pub(super) fn cancel(&mut self, sequence: u64) -> bool {
         let call =
             self.calls.get_mut(&sequence).filter(|call| matches!(call.request.operation, Some(Operation::Lock(_))));
         let Some((ticket, call)) = call.and_then(|call| Some((call.request.ticket?, call))) else { return false };
@@ -272,7 +272,7 @@ impl State {
     }
 
     /// Applies a message of the server.
-    pub fn receive(&mut self, message: pb::ServerMessage) {
+    pub(super) fn receive(&mut self, message: pb::ServerMessage) {
         let zones = message.zones.iter().filter(|zone| zone.index <= u16::MAX.into() && zone.id.len() == 16);
         self.zones.extend(zones.map(|zone| (zone.index, Bytes::copy_from_slice(&zone.id))));
         self.cache.revoke(&message);
@@ -314,17 +314,17 @@ impl State {
         self.pump();
     }
 
-    pub fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.calls.is_empty()
     }
 
     /// The attributes of a file as they are now, if the client can tell.
-    pub fn attr(&self, file: FileId) -> Option<Attr> {
+    pub(super) fn attr(&self, file: FileId) -> Option<Attr> {
         self.delegated_attr(file).or_else(|| self.cache.attr(file))
     }
 
     /// Names a file's content in the disk cache, if the client would learn of a change.
-    pub fn current_content(&self, file: FileId) -> Option<Content> {
+    pub(super) fn current_content(&self, file: FileId) -> Option<Content> {
         let attr = self.delegated_attr(file).or_else(|| self.cache.watched_attr(file));
         self.content(&attr.filter(|_| !self.writes.is_dirty(file))?)
     }
@@ -354,7 +354,7 @@ impl State {
     }
 
     /// The first message of a connection. `wanted` has what the options say.
-    pub fn hello(&self, wanted: &pb::Hello) -> pb::Hello {
+    pub(super) fn hello(&self, wanted: &pb::Hello) -> pb::Hello {
         let workspace = pb::Workspace {
             id: self.workspace_id.clone().unwrap_or_default(),
             client: self.delegation.client.clone(),
@@ -371,7 +371,12 @@ impl State {
     }
 
     /// Goes on with the calls in flight on a new connection.
-    pub fn connected(&mut self, server: String, welcome: &pb::Welcome, sender: UnboundedSender<pb::ClientMessage>) {
+    pub(super) fn connected(
+        &mut self,
+        server: String,
+        welcome: &pb::Welcome,
+        sender: UnboundedSender<pb::ClientMessage>,
+    ) {
         let sent: Vec<_> = self.calls.values().filter_map(|call| call.request.ticket).collect();
         let is_resumed = self.session == welcome.session;
         if !is_resumed {
@@ -436,7 +441,7 @@ impl State {
         }
     }
 
-    pub fn disconnected(&mut self, error: ConnectError) {
+    pub(super) fn disconnected(&mut self, error: ConnectError) {
         self.sender = None;
         self.outage = Some((self.outage.take().map_or_else(Instant::now, |(since, _)| since), error));
         self.cache.end_lease();
@@ -445,13 +450,13 @@ impl State {
     }
 
     /// Whether a call closes a descriptor.
-    pub fn is_close(&self, sequence: u64) -> bool {
+    pub(super) fn is_close(&self, sequence: u64) -> bool {
         self.calls.get(&sequence).is_some_and(|call| matches!(call.request.operation, Some(Operation::Flush(_))))
     }
 
     /// Fails if a call that began at `start` should stop waiting for a connection. Without a start, the timeout counts
     /// from the beginning of the outage.
-    pub fn check_outage(&self, start: Option<Instant>, timeout: Duration) -> Result<()> {
+    pub(super) fn check_outage(&self, start: Option<Instant>, timeout: Duration) -> Result<()> {
         match &self.outage {
             _ if self.is_closed => Err(Error::Unavailable("the connection to the server is closed".to_owned())),
             Some((_, error)) if error.kind == ConnectErrorKind::Refused => Err(Error::AccessDenied),

@@ -13,9 +13,9 @@ use super::state::{Audience, Pending, State};
 use crate::wire::{self, MAX_DATA_BYTES, Operation, pb};
 
 /// How long a write waits for the next, with which it can share a request.
-pub const BATCH_DELAY: Duration = Duration::from_millis(2);
+pub(super) const BATCH_DELAY: Duration = Duration::from_millis(2);
 /// Writers wait while this much is in flight. Other calls queue behind it.
-pub const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
+pub(super) const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
 /// What a request counts for besides its data.
 const REQUEST_BYTES: usize = 4096;
 
@@ -36,29 +36,29 @@ struct Dirty {
 }
 
 #[derive(Default)]
-pub struct Writes {
+pub(crate) struct Writes {
     files: HashMap<FileId, Dirty>,
     in_flight_bytes: usize,
 }
 
-pub fn cost(request: &pb::Request) -> usize {
+pub(super) fn cost(request: &pb::Request) -> usize {
     REQUEST_BYTES + if let Some(Operation::Write(write)) = &request.operation { write.data.len() } else { 0 }
 }
 
 impl Writes {
-    pub fn dirty_files(&self) -> Vec<FileId> {
+    pub(super) fn dirty_files(&self) -> Vec<FileId> {
         self.files.keys().copied().collect()
     }
 
-    pub fn is_dirty(&self, file: FileId) -> bool {
+    pub(super) fn is_dirty(&self, file: FileId) -> bool {
         self.files.contains_key(&file)
     }
 
-    pub fn is_congested(&self) -> bool {
+    pub(super) fn is_congested(&self) -> bool {
         self.in_flight_bytes >= MAX_IN_FLIGHT_BYTES
     }
 
-    pub fn completed(&mut self, request: &pb::Request, sequence: u64) {
+    pub(super) fn completed(&mut self, request: &pb::Request, sequence: u64) {
         self.in_flight_bytes -= cost(request);
         let Some(dirty) = self.files.get_mut(&FileId(request.file)) else { return };
         dirty.last.take_if(|last| last.sequence == sequence);
@@ -71,7 +71,7 @@ impl Writes {
 impl State {
     /// The attributes that a file will have, if changing it can be reported as done before the server has answered. The
     /// server decides by rules of its own for a file with privileges, protection or extended attributes.
-    pub fn expected_attr(&self, file: FileId) -> Option<Attr> {
+    pub(super) fn expected_attr(&self, file: FileId) -> Option<Attr> {
         if self.is_delegated(file) || self.delegation.failure.is_some() {
             return None;
         }
@@ -81,7 +81,7 @@ impl State {
     }
 
     /// Adds to the file's batch. `request` has all but the operation. Returns whether a new batch waits to be sent.
-    pub fn write(&mut self, request: pb::Request, at: Position, data: &[u8]) -> bool {
+    pub(super) fn write(&mut self, request: pb::Request, at: Position, data: &[u8]) -> bool {
         let file = FileId(request.file);
         let continues = |batch: &Batch| {
             let next = if let Position::At(start) = batch.at {
@@ -113,7 +113,7 @@ impl State {
     }
 
     /// Sends a change of attributes behind the file's writes, and returns the attributes to expect.
-    pub fn set_attr(&mut self, request: pb::Request, change: &SetAttr, mut attr: Attr) -> Attr {
+    pub(super) fn set_attr(&mut self, request: pb::Request, change: &SetAttr, mut attr: Attr) -> Attr {
         let (inode, now) = (&mut attr.inode, SystemClock.now());
         let time = |time: Option<SetTime>| time.map(|time| if let SetTime::At(time) = time { time } else { now });
         (inode.mode, inode.ctime) = (change.mode.map_or(inode.mode, |mode| mode & 0o7777), now);
@@ -140,7 +140,7 @@ impl State {
     }
 
     /// Sends the file's batch. Returns the call after which the server has all changes of the file.
-    pub fn send_batch(&mut self, file: FileId) -> Option<Pending> {
+    pub(super) fn send_batch(&mut self, file: FileId) -> Option<Pending> {
         if let Some(Batch { request, at, data, .. }) = self.writes.files.get_mut(&file)?.batch.take() {
             let offset = if let Position::At(offset) = at { Some(offset) } else { None };
             self.send_behind(request, Operation::Write(pb::Write { offset, data: data.into() }));
@@ -153,7 +153,7 @@ impl State {
     }
 
     /// Sends the batches that have waited long enough. Returns when the next one has.
-    pub fn send_due_batches(&mut self) -> Option<Instant> {
+    pub(super) fn send_due_batches(&mut self) -> Option<Instant> {
         let batches = self
             .writes
             .files

@@ -117,7 +117,6 @@ pub struct Export {
 }
 
 /// What a client asks to see.
-#[non_exhaustive]
 pub struct WorkspaceRequest {
     /// The branch or snapshot that it has named.
     pub workspace: Option<Workspace>,

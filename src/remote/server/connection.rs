@@ -27,7 +27,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most bytes of headers. A bearer token with many claims has a few kilobytes.
 const MAX_HEADER_BYTES: u32 = 80 << 10;
 
-pub struct Connection {
+pub(crate) struct Connection {
     pub server: Arc<Shared>,
     /// The client's IP address, or `local`.
     pub address: String,
@@ -48,7 +48,7 @@ struct Admission {
 }
 
 /// Accepts connections until the runtime stops.
-pub async fn accept_all(server: Arc<Shared>, listener: TcpListener, tls: TlsAcceptor) {
+pub(super) async fn accept_all(server: Arc<Shared>, listener: TcpListener, tls: TlsAcceptor) {
     // The quotas refuse clients before this limit is reached. The excess is for the tasks that close refused sockets.
     let max_connections = server.limits.connections.saturating_add(2 * MAX_ANONYMOUS.0);
     let mut acceptor = Acceptor::new(listener, max_connections, WhenFull::Wait);
@@ -75,7 +75,7 @@ fn connect(server: Arc<Shared>, socket: TcpStream, peer: SocketAddr, tls: TlsAcc
 }
 
 impl Connection {
-    pub fn local(server: Arc<Shared>, login: Arc<dyn Login>) -> Connection {
+    pub(super) fn local(server: Arc<Shared>, login: Arc<dyn Login>) -> Connection {
         Connection {
             server,
             address: "local".to_owned(),
@@ -85,7 +85,7 @@ impl Connection {
         }
     }
 
-    pub async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+    pub(super) async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
         let this = Arc::new(self);
         let files = FileSystemServer::from_arc(this.clone()).max_decoding_message_size(MAX_REQUEST_BYTES);
         let (reporter, health) = tonic_health::server::health_reporter();
@@ -121,7 +121,7 @@ impl Connection {
     }
 
     /// Identifies the caller, and counts the connection against its quota.
-    pub async fn admit(&self, headers: &MetadataMap) -> Result<Arc<dyn Login>, Status> {
+    pub(super) async fn admit(&self, headers: &MetadataMap) -> Result<Arc<dyn Login>, Status> {
         let login = match &self.local {
             Some(login) => login.clone(),
             None => {
@@ -148,14 +148,14 @@ impl Connection {
     }
 }
 
-pub fn status_of(refusal: Refusal) -> Status {
+pub(super) fn status_of(refusal: Refusal) -> Status {
     match refusal {
         Refusal::Denied(reason) => Status::unauthenticated(reason),
         Refusal::Unavailable(reason) => Status::unavailable(reason),
     }
 }
 
-pub async fn blocking<T: Send + 'static>(
+pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     tokio::task::spawn_blocking(work).await.map_err(|_| Status::unavailable("the server is stopping"))?

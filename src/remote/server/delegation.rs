@@ -27,7 +27,7 @@ const MARGIN_ENTRIES: u64 = 256;
 /// The most that one reservation allows. Others may use the room up meanwhile.
 const MAX_RESERVED_BYTES: u64 = 256 << 20;
 
-pub struct Delegation {
+pub(crate) struct Delegation {
     host: Box<dyn Delegator>,
     /// Whether the client may be answering calls by itself.
     is_held: AtomicBool,
@@ -38,23 +38,23 @@ pub struct Delegation {
 
 impl Delegation {
     /// `is_held` is for a session that an earlier process has begun.
-    pub fn new(host: Box<dyn Delegator>, is_held: bool) -> Delegation {
+    pub(super) fn new(host: Box<dyn Delegator>, is_held: bool) -> Delegation {
         Delegation { host, is_held: is_held.into(), finishes: AtomicU64::new(0), ruled_names: Mutex::default() }
     }
 
-    pub fn host(&self) -> &dyn Delegator {
+    pub(super) fn host(&self) -> &dyn Delegator {
         &*self.host
     }
 
-    pub fn is_held(&self) -> bool {
+    pub(super) fn is_held(&self) -> bool {
         self.is_held.load(Ordering::SeqCst)
     }
 
-    pub fn finishes(&self) -> u64 {
+    pub(super) fn finishes(&self) -> u64 {
         self.finishes.load(Ordering::SeqCst)
     }
 
-    pub fn grant(&self, max_handles: usize) -> pb::Delegation {
+    pub(super) fn grant(&self, max_handles: usize) -> pb::Delegation {
         // First, so that whoever opens the branch meanwhile either is seen or sees this.
         let was_held = self.is_held.swap(true, Ordering::SeqCst);
         match self.host.ruled_names() {
@@ -77,11 +77,11 @@ impl Delegation {
         }
     }
 
-    pub fn take_back(&self) {
+    pub(super) fn take_back(&self) {
         self.is_held.store(false, Ordering::SeqCst);
     }
 
-    pub fn reserve(&self, files: &Files, sequence: u64, count: u32) -> Result<pb::Reply> {
+    pub(super) fn reserve(&self, files: &Files, sequence: u64, count: u32) -> Result<pb::Reply> {
         let stats = files.fs().statfs(ROOT, files.export.root)?;
         let inos = self.host.reserve(sequence, count.min(wire::MAX_RESERVED) as usize)?;
         let reservation = pb::Reservation {
@@ -93,14 +93,14 @@ impl Delegation {
         Ok(pb::Reply { reservation: Some(reservation), delegation: Some(clock), ..pb::Reply::default() })
     }
 
-    pub fn finish(&self, lost: &str) -> Result<()> {
+    pub(super) fn finish(&self, lost: &str) -> Result<()> {
         let finished = if lost.is_empty() { self.host.finish() } else { self.host.lose(lost) };
         self.finishes.fetch_add(1, Ordering::SeqCst);
         finished
     }
 
     /// Describes files and lists directories, breadth first.
-    pub fn describe(&self, files: &Files, request: &pb::Describe) -> Result<pb::Reply> {
+    pub(super) fn describe(&self, files: &Files, request: &pb::Describe) -> Result<pb::Reply> {
         let first = files.resolve(*request.files.first().ok_or(Error::Invalid)?)?;
         // Such an id stands for a held file by now. The client leaves its calls to the server.
         if files.is_of_run() && files.fs().cache().policy(first) == CachePolicy::UNCACHED {

@@ -23,7 +23,7 @@ const PAGE_ENTRIES: usize = 512;
 const MAX_COPY_BYTES: u64 = 1 << 30;
 
 /// The most memory that the reply to a request takes.
-pub fn reply_bytes(request: &pb::Request) -> usize {
+pub(super) fn reply_bytes(request: &pb::Request) -> usize {
     match &request.operation {
         Some(Operation::Read(range)) => range.length.min(MAX_DATA_BYTES as u64) as usize,
         Some(Operation::Opendir(_) | Operation::Readdir(_)) => PAGE_ENTRIES << 10,
@@ -37,7 +37,7 @@ pub fn reply_bytes(request: &pb::Request) -> usize {
     }
 }
 
-pub struct Execution<'a> {
+pub(crate) struct Execution<'a> {
     files: &'a Files,
     request: &'a pb::Request,
     is_admin: bool,
@@ -49,7 +49,7 @@ pub struct Execution<'a> {
 }
 
 /// Runs a request. Returns its reply, and the arguments for [`Outbox::reply`](super::outbox::Outbox::reply).
-pub fn execute(
+pub(super) fn execute(
     files: &Files,
     request: &pb::Request,
     is_admin: bool,

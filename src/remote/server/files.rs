@@ -23,13 +23,13 @@ const ROOT: &RequestContext = &RequestContext::ROOT;
 
 /// An open file, or without flags a directory.
 #[derive(Clone, Copy)]
-pub struct Open {
+pub(crate) struct Open {
     pub file: FileId,
     pub handle: Handle,
     pub flags: Option<OpenFlags>,
 }
 
-pub struct Files {
+pub(crate) struct Files {
     pub zones: ZoneMap,
     pub outbox: Arc<Mutex<Outbox>>,
     /// By the client's number.
@@ -53,7 +53,7 @@ pub struct Files {
 
 /// What a client has asked for.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Scope {
+pub(crate) struct Scope {
     /// A path from the volume's root.
     pub subdir: Vec<u8>,
     pub read_only: bool,
@@ -68,7 +68,7 @@ pub struct Scope {
 }
 
 impl Scope {
-    pub fn of(hello: &pb::Hello) -> Scope {
+    pub(super) fn of(hello: &pb::Hello) -> Scope {
         let subdir = if hello.subdir.is_empty() { b"/".to_vec() } else { hello.subdir.to_vec() };
         let pb::Workspace { branch, snapshot, confinement, client, id } = hello.workspace.clone().unwrap_or_default();
         let branch = (!branch.is_empty()).then_some(Workspace::Branch(branch));
@@ -87,7 +87,7 @@ impl Scope {
     }
 
     /// Returns the files that a client with this scope gets.
-    pub fn open(&self, login: &dyn Login) -> std::result::Result<WorkspaceExport, Refusal> {
+    pub(super) fn open(&self, login: &dyn Login) -> std::result::Result<WorkspaceExport, Refusal> {
         let request = WorkspaceRequest {
             workspace: self.workspace.clone(),
             subdir: OsStr::from_bytes(&self.subdir).into(),
@@ -111,7 +111,7 @@ impl Scope {
 
 /// The files of a session, for the server that takes over at a restart.
 #[derive(Serialize, Deserialize)]
-pub struct SavedFiles {
+pub(crate) struct SavedFiles {
     pub scope: Scope,
     pub handles: Vec<SavedHandle>,
     root: FileId,
@@ -122,7 +122,7 @@ pub struct SavedFiles {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct SavedHandle {
+pub(crate) struct SavedHandle {
     /// The client's number.
     number: u64,
     pub file: FileId,
@@ -132,14 +132,14 @@ pub struct SavedHandle {
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub struct Access {
+pub(crate) struct Access {
     read: bool,
     write: bool,
     append: bool,
 }
 
 impl Files {
-    pub fn new(
+    pub(super) fn new(
         opened: WorkspaceExport,
         scope: Scope,
         run: [u8; 16],
@@ -170,7 +170,7 @@ impl Files {
     }
 
     /// Gives the session of a branch its observer, once it has the handles of its predecessor.
-    pub fn observed(mut self, login: &dyn Login) -> Files {
+    pub(super) fn observed(mut self, login: &dyn Login) -> Files {
         if self.fork.is_some()
             && let Some(observer) =
                 login.observer(&self.export, self.scope.client.map(u128::from_be_bytes), self.is_of_run())
@@ -190,12 +190,12 @@ impl Files {
         self
     }
 
-    pub fn warning(&self) -> String {
+    pub(super) fn warning(&self) -> String {
         self.warning.lock().clone().unwrap_or_default()
     }
 
     /// Tells the client if its warning has changed. One about its branch comes before one about its token.
-    pub fn update_warning(&self, login: &dyn Login) {
+    pub(super) fn update_warning(&self, login: &dyn Login) {
         let current = self.observer.as_ref().and_then(|observer| observer.warning()).or_else(|| login.warning());
         let previous = std::mem::replace(&mut *self.warning.lock(), current.clone());
         if previous != current {
@@ -204,24 +204,24 @@ impl Files {
     }
 
     /// Counts all files as finished. A client that leaves in order does not wait for its last releases.
-    pub fn note_goodbye(&self) {
+    pub(super) fn note_goodbye(&self) {
         self.has_left.store(true, Ordering::SeqCst);
     }
 
     /// Whether it shows the live files to a run. Such a client shows all files as its user's, whoever owns them.
-    pub fn is_of_live_run(&self) -> bool {
+    pub(super) fn is_of_live_run(&self) -> bool {
         self.fork.is_none() && !self.scope.confinement.is_empty()
     }
 
     /// Tells the client to stop answering calls by itself, if it may be doing that.
-    pub fn recall(&self) {
+    pub(super) fn recall(&self) {
         if self.delegation.as_ref().is_some_and(Delegation::is_held) {
             self.outbox.lock().amend(|message| message.recall = true);
         }
     }
 
     /// Returns the state of a session in which no request is running.
-    pub fn save(&self) -> SavedFiles {
+    pub(super) fn save(&self) -> SavedFiles {
         let save = |(number, Open { file, handle, flags }): (&u64, &Open)| SavedHandle {
             number: *number,
             file: *file,
@@ -243,7 +243,7 @@ impl Files {
     }
 
     /// Opens the handles of a saved session under their old numbers, which their locks refer to.
-    pub fn restore(opened: WorkspaceExport, saved: &SavedFiles, max_handles: usize) -> Result<Files> {
+    pub(super) fn restore(opened: WorkspaceExport, saved: &SavedFiles, max_handles: usize) -> Result<Files> {
         let WorkspaceExport { export, fork, delegator, check } = opened;
         if export.root != saved.root {
             return Err(Error::Stale);
@@ -289,18 +289,18 @@ impl Files {
     }
 
     /// Whether buffered writes were lost, and the client has yet to be told.
-    pub fn has_unreported_error(&self) -> bool {
+    pub(super) fn has_unreported_error(&self) -> bool {
         let mut written: Vec<Open> = self.handles.lock().values().copied().collect();
         written.retain(|open| open.flags.is_some_and(|flags| flags.write) && !is_attached(open.file));
         written.iter().any(|open| self.export.volume.handover().has_unreported_error(open.file, open.handle))
     }
 
-    pub fn fs(&self) -> &dyn FileSystem {
+    pub(super) fn fs(&self) -> &dyn FileSystem {
         &*self.export.fs
     }
 
     /// Whether a client comes from another volume, and would see nothing here. Its files would look deleted.
-    pub fn is_empty_substitute(&self, hello: &pb::Hello) -> bool {
+    pub(super) fn is_empty_substitute(&self, hello: &pb::Hello) -> bool {
         let own = self.export.volume.router().zone(self.export.root.zone()).map(|zone| zone.info().id);
         let is_substitute =
             hello.zones.iter().any(|zone| zone.index == 0 && own.as_ref().is_ok_and(|own| zone.id != own[..]));
@@ -328,13 +328,13 @@ impl Files {
         fs.releasedir(ctx, root, handle).and(listed).map(|()| is_empty)
     }
 
-    pub fn lock_owner(&self, owner: u64) -> u64 {
+    pub(super) fn lock_owner(&self, owner: u64) -> u64 {
         let digest = ring::digest::digest(&ring::digest::SHA256, &[&self.owner_key[..], &owner.to_be_bytes()].concat());
         digest.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
     }
 
     /// Records that the client gets to know a file, with `references` that a call has taken. Returns the client's id.
-    pub fn hold(&self, file: FileId, references: u64) -> Result<u64> {
+    pub(super) fn hold(&self, file: FileId, references: u64) -> Result<u64> {
         let id = self.zones.to_client(file).inspect_err(|_| self.fs().forget(file, references))?;
         if self.outbox.lock().is_full() {
             let open: HashSet<_> = self.handles.lock().values().map(|open| open.file).collect();
@@ -350,7 +350,7 @@ impl Files {
     }
 
     /// Translates a client's id. One that the session does not know, as after a restart, must be visible.
-    pub fn resolve(&self, id: u64) -> Result<FileId> {
+    pub(super) fn resolve(&self, id: u64) -> Result<FileId> {
         let file = self.zones.to_server(id)?;
         if !self.outbox.lock().holds(file) {
             match self.fs().lookup(ROOT, file, b".") {
@@ -362,7 +362,7 @@ impl Files {
     }
 
     /// Lets go of the files that were removed a while ago and are not open, so that their space is freed.
-    pub fn release_removed(&self) {
+    pub(super) fn release_removed(&self) {
         let mut removed = self.outbox.lock().take_removed();
         removed.retain(|file| self.is_removed(*file) || is_attached(*file) && self.fs().cache().peek(*file).is_none());
         if removed.is_empty() {
@@ -379,25 +379,25 @@ impl Files {
         self.fs().cache().peek(file).is_none_or(|inode| inode.nlink == 0)
     }
 
-    pub fn handle(&self, number: u64) -> Result<Open> {
+    pub(super) fn handle(&self, number: u64) -> Result<Open> {
         self.handles.lock().get(&number).copied().ok_or(Error::BadHandle)
     }
 
     /// Whether they are served to a confined command, whose run ends with the session.
-    pub fn is_of_run(&self) -> bool {
+    pub(super) fn is_of_run(&self) -> bool {
         !self.scope.confinement.is_empty()
     }
 
-    pub fn handle_count(&self) -> usize {
+    pub(super) fn handle_count(&self) -> usize {
         self.handles.lock().len()
     }
 
-    pub fn has_open_files_in(&self, zone: ZoneIndex) -> bool {
+    pub(super) fn has_open_files_in(&self, zone: ZoneIndex) -> bool {
         self.export.root.zone() == zone || self.handles.lock().values().any(|open| open.file.zone() == zone)
     }
 
     /// Fails unless the client may open something more under this number.
-    pub fn check_new_handle(&self, number: u64) -> Result<()> {
+    pub(super) fn check_new_handle(&self, number: u64) -> Result<()> {
         match self.max_handles {
             _ if number == 0 => Err(Error::BadHandle),
             max if self.handle_count() >= max => {
@@ -407,12 +407,12 @@ impl Files {
         }
     }
 
-    pub fn insert(&self, number: u64, open: Open) {
+    pub(super) fn insert(&self, number: u64, open: Open) {
         let replaced = self.handles.lock().insert(number, open);
         replaced.into_iter().for_each(|replaced| self.close_quietly(replaced));
     }
 
-    pub fn release(&self, number: u64) -> Result<()> {
+    pub(super) fn release(&self, number: u64) -> Result<()> {
         let open = self.handles.lock().remove(&number);
         if let Some(observer) = &self.observer {
             observer.close(number);
@@ -436,7 +436,7 @@ impl Files {
     }
 
     /// Opens a handle of the client's last session again, with today's rights.
-    pub fn reopen(&self, old: &pb::OpenHandle) -> Result<()> {
+    pub(super) fn reopen(&self, old: &pb::OpenHandle) -> Result<()> {
         self.check_new_handle(old.handle)?;
         let file = self.resolve(old.file)?;
         let flags = wire::flags_from_wire(old.flags).ok().map(|flags| OpenFlags { truncate: false, ..flags });

@@ -25,10 +25,10 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(2);
 
 /// A position in the sequence of changes.
 #[derive(Clone, Copy)]
-pub struct Since(u64);
+pub(crate) struct Since(u64);
 
 /// What the client may cache, if it is still true.
-pub struct Offer {
+pub(crate) struct Offer {
     pub file: FileId,
     /// The directory of the name in `grant`.
     pub dir: FileId,
@@ -51,7 +51,7 @@ struct Held {
     is_removed: bool,
 }
 
-pub struct Outbox {
+pub(crate) struct Outbox {
     /// The number of the connection that takes the messages, or 0.
     connection: u64,
     queue: VecDeque<(pb::ServerMessage, Option<OwnedSemaphorePermit>)>,
@@ -82,7 +82,7 @@ pub struct Outbox {
 
 impl Outbox {
     /// `moves` is the client's count from its last session.
-    pub fn new(moves: u64) -> Outbox {
+    pub(super) fn new(moves: u64) -> Outbox {
         Outbox {
             connection: 0,
             queue: VecDeque::new(),
@@ -103,39 +103,43 @@ impl Outbox {
     }
 
     /// The number of moves that the client has been told of.
-    pub fn moves(&self) -> u64 {
+    pub(super) fn moves(&self) -> u64 {
         self.moves
     }
 
     /// The files that the client knows, with the references that the session has taken.
-    pub fn references(&self) -> Vec<(FileId, u64)> {
+    pub(super) fn references(&self) -> Vec<(FileId, u64)> {
         self.held.iter().map(|(file, held)| (*file, held.references)).collect()
     }
 
-    pub fn connection(&self) -> u64 {
+    pub(super) fn connection(&self) -> u64 {
         self.connection
     }
 
     /// Whether replies wait for the connection to take them.
-    pub fn has_replies(&self) -> bool {
+    pub(super) fn has_replies(&self) -> bool {
         !self.queue.is_empty()
     }
 
     /// Starts over on a new connection. The client may have missed revocations.
-    pub fn connect(&mut self, connection: u64, welcome: pb::ServerMessage) {
+    pub(super) fn connect(&mut self, connection: u64, welcome: pb::ServerMessage) {
         self.disconnect(Status::aborted("the session was resumed on another connection"));
         (self.connection, self.next) = (connection, Some(welcome));
         self.revoke_all();
     }
 
-    pub fn disconnect(&mut self, status: Status) {
+    pub(super) fn disconnect(&mut self, status: Status) {
         self.ending = Some((std::mem::take(&mut self.connection), status));
         (self.queue, self.next) = (VecDeque::new(), None);
         self.waker.take().into_iter().for_each(Waker::wake);
     }
 
     /// Returns the next message for `connection`.
-    pub fn poll(&mut self, connection: u64, cx: &Context<'_>) -> Poll<Option<Result<pb::ServerMessage, Status>>> {
+    pub(super) fn poll(
+        &mut self,
+        connection: u64,
+        cx: &Context<'_>,
+    ) -> Poll<Option<Result<pb::ServerMessage, Status>>> {
         if connection != self.connection {
             return Poll::Ready(self.ending.take_if(|(of, _)| *of == connection).map(|(_, status)| Err(status)));
         }
@@ -151,7 +155,7 @@ impl Outbox {
     }
 
     /// Adds to the next message, and has that sent.
-    pub fn amend(&mut self, change: impl FnOnce(&mut pb::ServerMessage)) {
+    pub(super) fn amend(&mut self, change: impl FnOnce(&mut pb::ServerMessage)) {
         if self.connection != 0 {
             change(self.next.get_or_insert_default());
             self.waker.take().into_iter().for_each(Waker::wake);
@@ -160,7 +164,7 @@ impl Outbox {
 
     /// Queues a reply, with those of `offers` that no change has overtaken. `named_since` is from before their names were
     /// read. The permit is returned when the connection takes the message.
-    pub fn reply(
+    pub(super) fn reply(
         &mut self,
         reply: pb::Reply,
         (offers, named_since): (Vec<Offer>, Since),
@@ -178,7 +182,7 @@ impl Outbox {
 
     /// Calls `queue`, whose message may wait for the next one, which must come soon. Sending a small reply by itself costs
     /// nearly as much as running its request.
-    pub fn defer(&mut self, queue: impl FnOnce(&mut Outbox)) {
+    pub(super) fn defer(&mut self, queue: impl FnOnce(&mut Outbox)) {
         if self.queue.len() >= MAX_DEFERRED {
             return queue(self);
         }
@@ -207,11 +211,11 @@ impl Outbox {
         Some(grant)
     }
 
-    pub fn now(&self) -> Since {
+    pub(super) fn now(&self) -> Since {
         Since(self.clock)
     }
 
-    pub fn has_changed(&self, file: FileId, since: Since) -> bool {
+    fn has_changed(&self, file: FileId, since: Since) -> bool {
         self.slot(file).0.max(self.all_changed) > since.0
     }
 
@@ -227,21 +231,21 @@ impl Outbox {
     }
 
     /// Records that the client knows a file, and that the session has taken `references` more to it.
-    pub fn hold(&mut self, file: FileId, wire_id: u64, references: u64) {
+    pub(super) fn hold(&mut self, file: FileId, wire_id: u64, references: u64) {
         self.held.entry(file).or_insert_with(|| Held { wire_id, ..Held::default() }).references += references;
     }
 
-    pub fn holds(&self, file: FileId) -> bool {
+    pub(super) fn holds(&self, file: FileId) -> bool {
         self.held.contains_key(&file)
     }
 
     /// Has the next change of a file reported, because the client is about to cache its content.
-    pub fn watch(&mut self, file: FileId) {
+    pub(super) fn watch(&mut self, file: FileId) {
         self.held.entry(file).and_modify(|held| held.has_attr = true);
     }
 
     /// A file's attributes or content have changed.
-    pub fn changed(&mut self, file: FileId) {
+    pub(super) fn changed(&mut self, file: FileId) {
         self.note(file, false);
         if let Some(held) = self.held.get_mut(&file).filter(|held| held.has_attr) {
             held.has_attr = false;
@@ -251,7 +255,7 @@ impl Outbox {
     }
 
     /// A file may have lost a name. A client needs no protection from the moves that it makes itself.
-    pub fn unnamed(&mut self, file: FileId, is_own: bool) {
+    pub(super) fn unnamed(&mut self, file: FileId, is_own: bool) {
         self.note(file, true);
         self.changed(file);
         self.note_removal(file);
@@ -271,7 +275,7 @@ impl Outbox {
     }
 
     /// A name was added, removed or replaced.
-    pub fn entry_changed(&mut self, dir: FileId, name: &[u8], is_own: bool) {
+    pub(super) fn entry_changed(&mut self, dir: FileId, name: &[u8], is_own: bool) {
         let name = self.name_key.hash_one((dir, name));
         self.note(FileId(name), true);
         self.changed(dir);
@@ -288,17 +292,17 @@ impl Outbox {
     }
 
     /// Has [`Outbox::take_removed`] return a file again, because it was closed.
-    pub fn closed(&mut self, file: FileId) {
+    pub(super) fn closed(&mut self, file: FileId) {
         self.note_removal(file);
     }
 
     /// Keeps the requests that are running from granting anything.
-    pub fn forget_order(&mut self) {
+    pub(super) fn forget_order(&mut self) {
         self.clock += 1;
         self.all_changed = self.clock;
     }
 
-    pub fn revoke_all(&mut self) {
+    pub(super) fn revoke_all(&mut self) {
         self.forget_order();
         self.held.values_mut().for_each(|held| (held.has_attr, held.has_name) = (false, false));
         self.names = HashMap::new();
@@ -308,13 +312,13 @@ impl Outbox {
     }
 
     /// Whether a path that was resolved at a count of moves may no longer lead to `file`.
-    pub fn has_moved(&self, file: FileId, resolved_at: u64) -> bool {
+    pub(super) fn has_moved(&self, file: FileId, resolved_at: u64) -> bool {
         let mut later = self.file_moves.iter().rev().take_while(|(at, _)| *at > resolved_at);
         self.last_path_move > resolved_at || later.any(|(_, moved)| *moved == file)
     }
 
     /// Returns the files that may have lost their last name a while ago.
-    pub fn take_removed(&mut self) -> Vec<FileId> {
+    pub(super) fn take_removed(&mut self) -> Vec<FileId> {
         let due = self.removed.iter().take_while(|(at, _)| at.elapsed() >= REMOVAL_DELAY).count();
         let files: Vec<_> = self.removed.drain(..due).map(|(_, file)| file).collect();
         for file in &files {
@@ -324,17 +328,17 @@ impl Outbox {
     }
 
     /// Stops holding a file. Returns the references to give back.
-    pub fn release(&mut self, file: FileId) -> Option<u64> {
+    pub(super) fn release(&mut self, file: FileId) -> Option<u64> {
         self.changed(file);
         self.held.remove(&file).map(|held| held.references)
     }
 
-    pub fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.held.len() >= MAX_GRANTED_FILES
     }
 
     /// Stops holding all files but those that `is_kept` accepts. Returns them with the references to give back.
-    pub fn release_all(&mut self, is_kept: impl Fn(FileId) -> bool) -> Vec<(FileId, u64)> {
+    pub(super) fn release_all(&mut self, is_kept: impl Fn(FileId) -> bool) -> Vec<(FileId, u64)> {
         self.revoke_all();
         self.held.extract_if(|file, _| !is_kept(*file)).map(|(file, held)| (file, held.references)).collect()
     }

@@ -18,7 +18,7 @@ use crate::wire::{self, MAX_DATA_BYTES, MAX_PREFETCHED_FILE_BYTES, MAX_PREFETCHE
 const TIME_LIMIT: Duration = Duration::from_millis(500);
 
 /// Returns those of the files that the client may have, in the order of the request.
-pub fn prefetch(files: &Files, delegation: &Delegation, request: &pb::Prefetch) -> Result<Vec<pb::WholeFile>> {
+pub(super) fn prefetch(files: &Files, delegation: &Delegation, request: &pb::Prefetch) -> Result<Vec<pb::WholeFile>> {
     // A client can ignore its recall, after which a hook may have to decide about each open.
     if !delegation.is_held() || delegation.host().ruled_names().is_err() {
         return Err(Error::AccessDenied);

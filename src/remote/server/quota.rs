@@ -11,21 +11,21 @@ struct Counts {
     by_key: HashMap<String, usize>,
 }
 
-pub struct Quota {
+pub(crate) struct Quota {
     max_total: usize,
     max_each: usize,
     counts: Arc<Mutex<Counts>>,
 }
 
 /// One unit of a quota, until it is dropped.
-pub struct Ticket(Arc<Mutex<Counts>>, String);
+pub(crate) struct Ticket(Arc<Mutex<Counts>>, String);
 
 impl Quota {
-    pub fn new(max_total: usize, max_each: usize) -> Quota {
+    pub(super) fn new(max_total: usize, max_each: usize) -> Quota {
         Quota { max_total, max_each, counts: Arc::default() }
     }
 
-    pub fn take(&self, key: &str) -> Option<Ticket> {
+    pub(super) fn take(&self, key: &str) -> Option<Ticket> {
         let mut counts = self.counts.lock();
         if counts.total >= self.max_total || counts.by_key.get(key).copied().unwrap_or(0) >= self.max_each {
             return None;
@@ -36,7 +36,7 @@ impl Quota {
     }
 
     /// Says which limit `key` has met. `what` is the plural of the thing that is counted.
-    pub fn explain(&self, key: &str, what: &str) -> String {
+    pub(super) fn explain(&self, key: &str, what: &str) -> String {
         match self.counts.lock().total >= self.max_total {
             true => format!("too many {what}: the server has reached its limit of {}", self.max_total),
             false => format!("too many {what}: {key} has reached the limit of {}", self.max_each),

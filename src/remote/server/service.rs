@@ -70,7 +70,7 @@ impl pb::file_system_server::FileSystem for Connection {
 }
 
 /// Resumes the session that `hello` names, or starts a new one. Returns it with the number of its connection.
-pub fn start(
+pub(super) fn start(
     server: &Shared,
     login: Arc<dyn Login>,
     address: &str,
@@ -182,7 +182,7 @@ fn disconnect(session: &ClientSession, connection: u64, status: Status) {
 }
 
 /// Handles a message after Hello. An error ends the connection.
-pub async fn handle(
+pub(super) async fn handle(
     server: &Arc<Shared>,
     session: &Arc<ClientSession>,
     message: pb::ClientMessage,
@@ -209,7 +209,7 @@ pub async fn handle(
 }
 
 /// The messages of a session for one connection. The session outlives it until its lease ends.
-pub struct Outgoing {
+pub(crate) struct Outgoing {
     session: Arc<ClientSession>,
     connection: u64,
     reader: AbortHandle,

@@ -25,7 +25,7 @@ use super::{Login, Refusal, Shared, recall};
 use crate::wire::{self, Operation, pb};
 
 /// The most requests that a session has in flight.
-pub const SLOTS: usize = 256;
+pub(super) const SLOTS: usize = 256;
 /// The memory for a session's requests and their replies. Beyond it, the server stops reading from the client.
 const BUDGET_BYTES: usize = 8 << 20;
 /// The most threads that a session occupies in one zone or bucket, besides those that wait for locks. Calls that wait for
@@ -37,7 +37,7 @@ const MAX_DEFERRED_WRITE_BYTES: usize = 64 << 10;
 /// How long a goodbye waits for requests that are still running. The client waits longer for the answer.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 
-pub struct ClientSession {
+pub(crate) struct ClientSession {
     /// That of the latest connection.
     login: Mutex<Arc<dyn Login>>,
     pub outbox: Arc<Mutex<Outbox>>,
@@ -84,7 +84,7 @@ struct Slot {
 
 /// The last request of a slot, for the server that takes over at a restart.
 #[derive(Serialize, Deserialize)]
-pub struct SavedSlot {
+pub(crate) struct SavedSlot {
     sequence: u64,
     /// Its encoded reply, unless it can simply run again.
     reply: Option<Vec<u8>>,
@@ -99,7 +99,7 @@ struct Job {
 }
 
 impl ClientSession {
-    pub fn new(login: Arc<dyn Login>, files: Files, quota: Ticket) -> ClientSession {
+    pub(super) fn new(login: Arc<dyn Login>, files: Files, quota: Ticket) -> ClientSession {
         ClientSession {
             rights: AtomicU64::new(login.check().unwrap_or_default()),
             login: Mutex::new(login),
@@ -123,20 +123,25 @@ impl ClientSession {
         }
     }
 
-    pub fn login(&self) -> Arc<dyn Login> {
+    pub(super) fn login(&self) -> Arc<dyn Login> {
         self.login.lock().clone()
     }
 
-    pub fn files(&self) -> Option<Arc<Files>> {
+    pub(super) fn files(&self) -> Option<Arc<Files>> {
         self.state.lock().files.clone()
     }
 
-    pub fn address(&self) -> String {
+    pub(super) fn address(&self) -> String {
         self.state.lock().address.clone()
     }
 
     /// Moves the session to a connection. Returns `false` if it has ended.
-    pub fn connect(&self, connection: u64, (login, address): (&Arc<dyn Login>, &str), welcome: pb::Welcome) -> bool {
+    pub(super) fn connect(
+        &self,
+        connection: u64,
+        (login, address): (&Arc<dyn Login>, &str),
+        welcome: pb::Welcome,
+    ) -> bool {
         *self.login.lock() = login.clone();
         let mut state = self.state.lock();
         (state.address, state.last_heard) = (address.to_owned(), Instant::now());
@@ -149,18 +154,18 @@ impl ClientSession {
         true
     }
 
-    pub fn renew(&self) {
+    pub(super) fn renew(&self) {
         self.state.lock().last_heard = Instant::now();
     }
 
     /// Ends the session. Blocks while its files are closed, unless a request is still using them.
-    pub fn end(&self, status: Status) {
+    pub(super) fn end(&self, status: Status) {
         self.end_within(status, Duration::ZERO);
     }
 
     /// Ends the session at its client's request. The client does not wait for its last releases, so they may still be
     /// running, and it may remove its branch next.
-    pub fn end_after_goodbye(&self) {
+    pub(super) fn end_after_goodbye(&self) {
         if let Some(files) = self.files() {
             files.note_goodbye();
         }
@@ -185,7 +190,7 @@ impl ClientSession {
     }
 
     /// Disconnects the client and cancels its waits for locks, or undoes that. The server must refuse requests meanwhile.
-    pub fn set_paused(&self, is_paused: bool) {
+    pub(super) fn set_paused(&self, is_paused: bool) {
         let mut state = self.state.lock();
         state.is_paused = is_paused;
         state.last_heard = Instant::now();
@@ -196,25 +201,25 @@ impl ClientSession {
     }
 
     /// Whether no request is queued or running.
-    pub fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         let state = self.state.lock();
         state.files.is_none() || state.slots.iter().all(|slot| slot.cancel.is_none())
     }
 
     /// Whether all requests have been answered, except those that wait for a lock.
-    pub fn is_drained(&self) -> bool {
+    pub(super) fn is_drained(&self) -> bool {
         self.state.lock().running.is_empty()
     }
 
     /// Sends the result of [`ClientSession::seal`] after all replies, as a second welcome.
-    pub fn announce_stop(&self, reached: Vec<u64>) {
+    pub(super) fn announce_stop(&self, reached: Vec<u64>) {
         self.outbox.lock().amend(|message| {
             // A first welcome that has not gone out yet must stay as it is.
             message.welcome.get_or_insert(pb::Welcome { reached, ..Default::default() });
         });
     }
 
-    pub fn save_slots(&self) -> Vec<SavedSlot> {
+    pub(super) fn save_slots(&self) -> Vec<SavedSlot> {
         let save = |slot: &Slot| SavedSlot {
             sequence: slot.sequence,
             reply: slot.reply.as_ref().map(|reply| reply.encode_to_vec()),
@@ -223,7 +228,7 @@ impl ClientSession {
     }
 
     /// Makes a new session answer repeated requests as its predecessor would have.
-    pub fn restore(&self, address: &str, saved: &[SavedSlot]) {
+    pub(super) fn restore(&self, address: &str, saved: &[SavedSlot]) {
         let mut state = self.state.lock();
         state.address = address.to_owned();
         state.has_locked = true;
@@ -233,12 +238,12 @@ impl ClientSession {
         }
     }
 
-    pub fn last_heard(&self) -> Instant {
+    pub(super) fn last_heard(&self) -> Instant {
         self.state.lock().last_heard
     }
 
     /// Gives up the session's place, if its client is disconnected and could go on in a new session. It must then be ended.
-    pub fn yield_quota(&self) -> Option<Ticket> {
+    pub(super) fn yield_quota(&self) -> Option<Ticket> {
         let mut state = self.state.lock();
         let files = state.files.as_ref()?;
         let is_busy = state.slots.iter().any(|slot| slot.cancel.is_some());
@@ -250,14 +255,14 @@ impl ClientSession {
     }
 
     /// Lets no further request run, and returns the sequence number of the last one in each slot.
-    pub fn seal(&self) -> Vec<u64> {
+    pub(super) fn seal(&self) -> Vec<u64> {
         let mut state = self.state.lock();
         state.is_sealed = true;
         state.slots.iter().map(|slot| slot.sequence).collect()
     }
 
     /// Revokes the grants if rights have changed. Returns why the session must end, if it must.
-    pub fn maintain(&self, lease: Duration) -> Option<Status> {
+    pub(super) fn maintain(&self, lease: Duration) -> Option<Status> {
         if self.state.lock().last_heard.elapsed() > lease {
             return Some(Status::aborted("the lease has ended"));
         }
@@ -279,7 +284,7 @@ impl ClientSession {
         None
     }
 
-    pub fn check_login(&self) -> Result<(), Refusal> {
+    pub(super) fn check_login(&self) -> Result<(), Refusal> {
         let files = self.files();
         let still_open = |rights| files.as_ref().map_or(Ok(()), |files| (files.check)(rights)).map(|()| rights);
         let checked = self.login().check().and_then(still_open);
@@ -291,19 +296,19 @@ impl ClientSession {
     }
 
     /// Revokes all grants, and the delegation. The client asks for that again at once.
-    pub fn revoke_all(&self) {
+    pub(super) fn revoke_all(&self) {
         self.outbox.lock().revoke_all();
         self.files().inspect(|files| files.recall());
     }
 
-    pub fn cancel(&self, ticket: pb::Ticket) {
+    pub(super) fn cancel(&self, ticket: pb::Ticket) {
         let state = self.state.lock();
         let slot = state.slots.get(ticket.slot as usize).filter(|slot| slot.sequence == ticket.sequence);
         slot.and_then(|slot| slot.cancel.as_ref()).inspect(|cancel| cancel.cancel());
     }
 
     /// Waits until there is memory for a request, and starts it.
-    pub async fn submit(self: &Arc<Self>, server: &Arc<Shared>, request: pb::Request) -> Result<(), Status> {
+    pub(super) async fn submit(self: &Arc<Self>, server: &Arc<Shared>, request: pb::Request) -> Result<(), Status> {
         // A copy, because the fields share a buffer that can be far larger than they are.
         let encoded = Bytes::from(request.encode_to_vec());
         drop(request);
@@ -513,6 +518,6 @@ fn is_background(request: &pb::Request) -> bool {
 }
 
 /// What a client is told while the server is paused. It connects again.
-pub fn restarting() -> Status {
+pub(super) fn restarting() -> Status {
     Status::unavailable("the server is restarting")
 }

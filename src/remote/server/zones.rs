@@ -40,7 +40,7 @@ type ZoneId = [u8; 16];
 /// The most zones that a client can know.
 const MAX_ZONES: usize = 4096;
 
-pub struct ZoneMap {
+pub(crate) struct ZoneMap {
     volume: Arc<NexusFs>,
     root: FileId,
     /// Random in each run of the server. It makes the ids of buckets and snapshots, which have none.
@@ -61,7 +61,7 @@ struct State {
 
 /// What a client knows of the zones, for the server that takes over at a restart.
 #[derive(Serialize, Deserialize)]
-pub struct SavedZones {
+pub(crate) struct SavedZones {
     pub run: ZoneId,
     ids: HashMap<u16, ZoneId>,
     /// Their indexes on the server, which a restart keeps.
@@ -69,23 +69,23 @@ pub struct SavedZones {
 }
 
 impl ZoneMap {
-    pub fn save(&self) -> SavedZones {
+    pub(super) fn save(&self) -> SavedZones {
         let state = self.state.lock();
         SavedZones { run: self.run, ids: state.ids.clone(), local: state.local.values().copied().collect() }
     }
 
-    pub fn restore(mut self, saved: &SavedZones) -> ZoneMap {
+    pub(super) fn restore(mut self, saved: &SavedZones) -> ZoneMap {
         self.state.get_mut().ids = saved.ids.clone();
         // The files of a zone that is gone are stale.
         saved.local.iter().for_each(|zone| drop(self.watch(&mut self.state.lock(), *zone)));
         self
     }
 
-    pub fn of_fork(self, fork: Option<ZoneId>) -> ZoneMap {
+    pub(super) fn of_fork(self, fork: Option<ZoneId>) -> ZoneMap {
         ZoneMap { fork, ..self }
     }
 
-    pub fn new(
+    pub(super) fn new(
         volume: Arc<NexusFs>,
         root: FileId,
         run: ZoneId,
@@ -98,13 +98,13 @@ impl ZoneMap {
     }
 
     /// Tells the client all its zones, since it may have missed some.
-    pub fn announce_all(&self) {
+    pub(super) fn announce_all(&self) {
         let state = self.state.lock();
         let zones = state.ids.iter().map(|(index, id)| announcement(*index, id));
         self.outbox.lock().amend(|message| message.zones = zones.collect());
     }
 
-    pub fn to_client(&self, file: FileId) -> Result<u64> {
+    pub(super) fn to_client(&self, file: FileId) -> Result<u64> {
         let index = self.watch(&mut self.state.lock(), file.zone())?;
         match FileId::new(ZoneIndex(index), file.ino()) {
             _ if file == self.root => Ok(FileId::ROOT.0),
@@ -114,7 +114,7 @@ impl ZoneMap {
         }
     }
 
-    pub fn to_server(&self, file: u64) -> Result<FileId> {
+    pub(super) fn to_server(&self, file: u64) -> Result<FileId> {
         let (file, mut state) = (FileId(file), self.state.lock());
         if file == FileId::ROOT {
             return Ok(self.root);

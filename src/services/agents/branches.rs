@@ -18,7 +18,7 @@ struct Record {
     limits: Limits,
 }
 
-pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(&table(TABLE, [text("node"), text("branch"), text("record")], &["node", "branch"]))
 }
 
@@ -38,7 +38,7 @@ pub(super) fn record(sql: &mut Sql<'_>, host: &dyn Host, branch: &str, agent: Id
 }
 
 /// Returns a task with the rights of the run that a branch was made for, if any.
-pub fn author(sql: &mut Sql<'_>, host: &dyn Host, branch_id: u64) -> Result<Option<Task>> {
+pub(crate) fn author(sql: &mut Sql<'_>, host: &dyn Host, branch_id: u64) -> Result<Option<Task>> {
     let wanted = column("node").eq(host.node()).and(column("branch").eq(branch_id.to_string()));
     let found: Option<Record> = sql.row(select(TABLE, &["record"]).and_where(wanted), Fields::json)?;
     Ok(found.map(|Record { agent, limits }| Task { run: Some(limits), ..Task::new(agent) }))

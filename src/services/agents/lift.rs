@@ -10,7 +10,7 @@ use crate::namespaces::{Rules, escape};
 
 impl Agents {
     /// Lifts patterns, `protect-git`, and single files, which are given by their absolute paths.
-    pub fn lift(&self, name: &str, generation: u64, rules: &[String], mounts: &MountMap) -> Result<()> {
+    pub(crate) fn lift(&self, name: &str, generation: u64, rules: &[String], mounts: &MountMap) -> Result<()> {
         self.revision.change(|sql| {
             let mut agent = store::require(sql, name)?;
             let must_protect_git = agent.record.limits.as_ref().is_some_and(|limits| limits.protects_git);

@@ -1,14 +1,14 @@
 //! [`AgentRegistry`] and its implementation, which also starts and undoes runs.
 
-pub mod branches;
+pub(crate) mod branches;
 mod dispatch;
 mod lift;
 mod renewal;
 mod runs;
 mod scope;
-pub mod store;
+pub(crate) mod store;
 mod survey;
-pub mod tenures;
+pub(crate) mod tenures;
 mod undo;
 pub mod undo_summary;
 
@@ -27,11 +27,13 @@ use crate::principal::{Principal, checked_name};
 use crate::registry::{Context, Service};
 use crate::tree::Tree;
 
-pub use runs::NewRun;
-pub use scope::{Anchor, Limits, Rule};
+pub(crate) use runs::NewRun;
+pub(crate) use scope::{Anchor, Limits, Rule};
 use store::{Agent, MAX_CHAIN, Record};
-pub use survey::{Survey, git_config, named_paths, user_git_paths};
-pub use undo::{RunPoint, UndoOptions};
+pub(crate) use survey::Survey;
+pub use survey::{git_config, named_paths, user_git_paths};
+pub use undo::RunPoint;
+pub(crate) use undo::UndoOptions;
 
 /// An agent counts as running for this long after a heartbeat.
 const HEARTBEAT_SEC: i64 = 30;
@@ -45,7 +47,7 @@ const MAX_FAMILY: usize = 10_000;
 /// - a name belongs to one agent at a time, and passes to another owner only once no run of it can be undone;
 /// - a change is durable, and in effect in this node's views, when it returns;
 /// - a descriptor that was opened before a suspension stays unusable after it.
-pub trait AgentRegistry: Send + Sync {
+pub(crate) trait AgentRegistry: Send + Sync {
     /// Registers an agent. It never has more rights than its owner.
     fn add(&self, name: &str, owner: &Principal, limits: &Limits, ttl_sec: Option<u64>) -> Result<()>;
     /// Returns the directory that a branch for these limits is made of, or `None` if they allow no change.
@@ -58,7 +60,7 @@ pub trait AgentRegistry: Send + Sync {
 }
 
 /// Registers agents, and starts and undoes their runs.
-pub struct Agents {
+pub(crate) struct Agents {
     host: Arc<dyn Host>,
     tree: Tree,
     db: Arc<Db>,
@@ -67,9 +69,14 @@ pub struct Agents {
 }
 
 impl Agents {
-    pub const NAME: &str = "agents";
+    pub(crate) const NAME: &str = "agents";
 
-    pub fn new(host: Arc<dyn Host>, db: Arc<Db>, revision: Arc<Revision>, log: Arc<dyn ChangeHistory>) -> Agents {
+    pub(crate) fn new(
+        host: Arc<dyn Host>,
+        db: Arc<Db>,
+        revision: Arc<Revision>,
+        log: Arc<dyn ChangeHistory>,
+    ) -> Agents {
         Agents { tree: Tree::new(host.clone()), host, db, revision, log }
     }
 }

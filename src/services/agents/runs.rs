@@ -22,7 +22,7 @@ use crate::tasks::{Identity, is_temporary_branch};
 use crate::tree::FileKey;
 
 /// A run to start.
-pub struct NewRun<'a> {
+pub(crate) struct NewRun<'a> {
     pub agent: &'a str,
     /// The owner, if the agent has to be registered.
     pub owner: &'a Principal,
@@ -80,17 +80,17 @@ pub(super) struct Checkpoint {
 
 impl Undoable {
     /// An agent's runs, newest first.
-    pub fn all(sql: &mut Sql<'_>, agent: &str) -> Result<Vec<Undoable>> {
+    pub(super) fn all(sql: &mut Sql<'_>, agent: &str) -> Result<Vec<Undoable>> {
         let mut query = select("runs", &["record"]);
         sql.rows(query.and_where(column("agent").eq(agent)).order_by("id", Order::Desc), Fields::json)
     }
 
-    pub fn keep_sec(&self) -> u64 {
+    pub(super) fn keep_sec(&self) -> u64 {
         self.keep_sec.unwrap_or(self.expires.abs_diff(self.id / 1_000_000_000))
     }
 
     /// Stores the run, or removes it if nothing is left to undo.
-    pub fn save(&self, sql: &mut Sql<'_>, agent: &str) -> Result<()> {
+    pub(super) fn save(&self, sql: &mut Sql<'_>, agent: &str) -> Result<()> {
         let hold = format!("run:{agent}:{}", self.id);
         if self.checkpoints.is_empty() && self.offline.is_empty() && self.buckets.is_empty() {
             sql.delete("runs", column("agent").eq(agent).and(column("id").eq(self.id)))?;
@@ -114,7 +114,7 @@ pub(super) fn check_name_is_free(sql: &mut Sql<'_>, name: &str, owner: &Principa
 
 impl Agents {
     /// Starts a new generation of an agent, which fences the older ones.
-    pub fn start_run(&self, run: &NewRun<'_>, mounts: &MountMap) -> Result<RunInfo> {
+    pub(crate) fn start_run(&self, run: &NewRun<'_>, mounts: &MountMap) -> Result<RunInfo> {
         let name = checked_name("agent", run.agent)?;
         let (existing, after_event) = {
             let mut sql = self.db.read()?;
@@ -214,7 +214,7 @@ impl Agents {
     }
 
     /// Takes further snapshots for a run in progress, from which it can be undone too. Returns their names.
-    pub fn add_checkpoint(&self, name: &str, generation: u64, keep_sec: u64) -> Result<Vec<String>> {
+    pub(crate) fn add_checkpoint(&self, name: &str, generation: u64, keep_sec: u64) -> Result<Vec<String>> {
         let (agent, after_event) = {
             let mut sql = self.db.read()?;
             (store::require(&mut sql, name)?, event_log::end(&mut sql)?)
@@ -239,7 +239,7 @@ impl Agents {
     }
 
     /// Returns the directories of a run that has versions kept in all of them, as its steps need.
-    pub fn versioned_dirs(&self, name: &str, generation: u64) -> Result<Vec<FileId>> {
+    pub(crate) fn versioned_dirs(&self, name: &str, generation: u64) -> Result<Vec<FileId>> {
         let runs = Undoable::all(&mut self.db.read()?, name)?;
         let Some(start) = runs.iter().rfind(|run| run.generation == generation) else { return Ok(Vec::new()) };
         if start.checkpoints.iter().any(|checkpoint| !checkpoint.keeps_versions) {
@@ -250,7 +250,7 @@ impl Agents {
 
     /// Returns a warning for each zone in which a run cannot be undone, or only as far as nobody else changes the same
     /// files.
-    pub fn run_warnings(&self, name: &str, generation: u64, mounts: &MountMap) -> Result<Vec<String>> {
+    pub(crate) fn run_warnings(&self, name: &str, generation: u64, mounts: &MountMap) -> Result<Vec<String>> {
         let runs = Undoable::all(&mut self.db.read()?, name)?;
         let Some(run) = runs.iter().find(|run| run.generation == generation) else { return Ok(Vec::new()) };
         let dirs = run.checkpoints.iter().filter(|checkpoint| !checkpoint.keeps_versions);

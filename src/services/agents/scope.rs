@@ -20,7 +20,7 @@ const MAX_ENTRIES: usize = 256;
 /// What an agent may use.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(from = "StoredLimits", into = "StoredLimits")]
-pub struct Limits {
+pub(crate) struct Limits {
     /// What the user asked for, which is only shown.
     pub given: Scope,
     /// The patterns as the user gave them. Each has the index of its rule.
@@ -35,7 +35,7 @@ pub struct Limits {
 
 /// A directory, or a name in it. Other files are anchored by name, because editors replace their inodes.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Anchor {
+pub(crate) struct Anchor {
     pub dir: FileKey,
     pub name: Option<Vec<u8>>,
     pub is_writable: bool,
@@ -43,7 +43,7 @@ pub struct Anchor {
 
 /// A pattern that hides files or makes them read-only.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Rule {
+pub(crate) struct Rule {
     /// The directory that the pattern starts from. Without one, it matches at any depth.
     pub base: Option<FileKey>,
     pub pattern: String,
@@ -57,7 +57,12 @@ pub struct Rule {
 
 impl Limits {
     /// Resolves a scope as the caller sees it. For a sub-agent, it must not exceed the rights of the `parent` agent.
-    pub fn new(given: &Scope, caller: &Viewpoint, parent: Option<&Viewpoint>, mounts: &MountMap) -> Result<Limits> {
+    pub(crate) fn new(
+        given: &Scope,
+        caller: &Viewpoint,
+        parent: Option<&Viewpoint>,
+        mounts: &MountMap,
+    ) -> Result<Limits> {
         let Scope { read, write, hide, read_only, protects_git, containment, holding, unknown } = given.clone();
         if read.len() + write.len() > MAX_ENTRIES || hide.len() + read_only.len() + containment.len() > MAX_ENTRIES {
             return Err(refused!(LimitExceeded, "an agent has at most {MAX_ENTRIES} paths and {MAX_ENTRIES} patterns"));
@@ -112,7 +117,7 @@ impl Limits {
             rules,
             protects_git,
             containment,
-            holding,
+            holding: *holding,
             unknown,
         };
         Rules::of(&[&limits])?;
@@ -121,7 +126,7 @@ impl Limits {
 
     /// Completes the limits of a run or command with those that its agent was registered with. Without paths, it has
     /// the agent's. It repeats `--protect-git`, so that a survey finds what git's configuration names by now.
-    pub fn within(mut self, registered: Option<&Limits>) -> Limits {
+    pub(crate) fn within(mut self, registered: Option<&Limits>) -> Limits {
         let Some(registered) = registered else { return self };
         if self.anchors.is_empty() {
             self.anchors = registered.anchors.clone();
@@ -132,7 +137,7 @@ impl Limits {
     }
 
     /// Fails if there are rules that this build cannot enforce.
-    pub fn check_known(&self) -> Result<()> {
+    pub(crate) fn check_known(&self) -> Result<()> {
         match self.unknown.first() {
             Some(rule) => Err(rule.error.clone()),
             None => Ok(()),
@@ -149,7 +154,7 @@ impl Limits {
 
 impl Rule {
     /// The origin of the rules for what git's configuration names.
-    pub const OF_GIT: &str = "--protect-git";
+    pub(super) const OF_GIT: &str = "--protect-git";
 
     pub(super) fn new(
         text: &str,

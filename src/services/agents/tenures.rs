@@ -12,14 +12,14 @@ const TABLE: &str = "removed_agents";
 const COLUMNS: [&str; 4] = ["owner", "principal", "from_ns", "until_ns"];
 
 /// The time in which one agent had a name.
-pub struct Tenure {
+pub(crate) struct Tenure {
     pub principal: String,
     pub from_ns: i64,
     pub until_ns: i64,
 }
 
 impl Tenure {
-    pub fn covers(&self, principal: &str, time_ns: i64) -> bool {
+    pub(crate) fn covers(&self, principal: &str, time_ns: i64) -> bool {
         self.principal == principal && (self.from_ns..=self.until_ns).contains(&time_ns)
     }
 
@@ -28,7 +28,7 @@ impl Tenure {
     }
 }
 
-pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     let columns = [text("owner"), text("principal"), number("from_ns"), number("until_ns")];
     sql.define(table(TABLE, columns, &["owner", "principal", "from_ns"]).if_not_exists())
 }
@@ -41,12 +41,12 @@ pub(super) fn end(sql: &mut Sql<'_>, agent: &Agent) -> Result<()> {
 }
 
 /// Forgets the agents that were removed before a time.
-pub fn remove_old(sql: &mut Sql<'_>, before_ns: i64) -> Result<()> {
+pub(crate) fn remove_old(sql: &mut Sql<'_>, before_ns: i64) -> Result<()> {
     sql.delete(TABLE, column("until_ns").lt(before_ns)).map(drop)
 }
 
 /// Returns the present and the removed agents of all who have had the name of a principal, with their sub-agents.
-pub fn below(sql: &mut Sql<'_>, principal: &Principal) -> Result<Vec<Tenure>> {
+pub(crate) fn below(sql: &mut Sql<'_>, principal: &Principal) -> Result<Vec<Tenure>> {
     let parse = |row: &mut Fields| Ok(Tenure { principal: row.text()?, from_ns: row.int()?, until_ns: row.int()? });
     let mut level = vec![Tenure { principal: principal.to_string(), from_ns: i64::MIN, until_ns: i64::MAX }];
     let mut found = Vec::new();

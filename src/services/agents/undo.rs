@@ -35,7 +35,7 @@ pub struct RunPoint<'a> {
 }
 
 /// What to undo.
-pub struct UndoOptions<'a> {
+pub(crate) struct UndoOptions<'a> {
     pub agent: &'a str,
     /// Only its last run.
     pub last: bool,
@@ -52,7 +52,7 @@ pub struct UndoOptions<'a> {
 
 impl Agents {
     /// Undoes an agent's runs, newest first. `authorize` is asked about each directory first.
-    pub fn undo(
+    pub(crate) fn undo(
         &self,
         options: &UndoOptions<'_>,
         authorize: &dyn Fn(FileId) -> Result<()>,
@@ -149,7 +149,7 @@ impl Agents {
     }
 
     /// Returns the records that say what is left to undo of a run, for [`Revert::records`].
-    pub fn undo_records(&self, agent: &str, generation: u64) -> Result<Vec<String>> {
+    pub(crate) fn undo_records(&self, agent: &str, generation: u64) -> Result<Vec<String>> {
         let runs = Undoable::all(&mut self.db.read()?, agent)?;
         runs.iter().filter(|run| run.generation == generation).map(to_json).collect()
     }

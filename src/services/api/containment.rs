@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 /// to grant or run anything under it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct Containment {
     /// Without any, the network is open.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -34,7 +33,6 @@ pub struct Containment {
 /// All that a command may reach.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct NetworkRules {
     /// The values of `--allow-host`.
     pub allow_host: Vec<String>,

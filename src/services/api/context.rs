@@ -10,6 +10,7 @@ use super::{Blob, Bundle, Level, RawPath, Scope};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 #[allow(missing_docs, reason = "the fields are the arguments of the commands")]
+#[expect(clippy::large_enum_variant, reason = "there is one for each command")]
 pub enum ContextRequest {
     /// Checks a manifest that will get these variables. Returns `Valid`.
     Check { manifest: ManifestSource, variables: Vec<String> },
@@ -32,7 +33,7 @@ pub enum Reader {
 
 impl ContextRequest {
     /// The lowest level that may send it.
-    pub fn level(&self) -> Level {
+    pub(super) fn level(&self) -> Level {
         match self {
             ContextRequest::Resolve { reader: Reader::Run { .. }, .. } => Level::Admin,
             ContextRequest::Check { .. } | ContextRequest::Resolve { .. } => Level::Operator,

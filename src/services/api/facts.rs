@@ -9,7 +9,6 @@ use super::Event;
 
 /// What an event says beyond its operation and paths. In JSON, what does not apply is left out.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct EventFacts {
     /// The file was opened for reading.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -28,7 +27,6 @@ pub struct EventFacts {
 /// An operation that changes many files at once. All its events have the same time.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Cause {
     /// The merge of a branch or of a job's result.
     Merge {

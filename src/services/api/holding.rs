@@ -74,7 +74,7 @@ pub enum RuleRole {
 
 impl RuleRole {
     /// Whether the pattern is one of those that hide or protect.
-    pub fn restricts(self) -> bool {
+    pub(crate) fn restricts(self) -> bool {
         !matches!(self, RuleRole::Inspected | RuleRole::Uninspected | RuleRole::Lifted | RuleRole::Dropped)
     }
 
@@ -89,7 +89,7 @@ impl RuleRole {
 
 impl Holding {
     /// The operation in the log.
-    pub const OP: &str = "hold";
+    pub(crate) const OP: &str = "hold";
     /// The name of a held file while it is put in place. No run that holds can write to it.
     pub const TEMPORARY_NAME: &str = ".nexus-held";
     /// The value of `--lift` that stands for `--protect-git`.

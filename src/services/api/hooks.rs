@@ -26,7 +26,7 @@ pub enum HookRequest {
 
 impl HookRequest {
     /// The lowest level that may send it.
-    pub fn level(&self) -> Level {
+    pub(super) fn level(&self) -> Level {
         match self {
             // The daemon connects to an address of the caller's choice.
             HookRequest::Add { spec } if matches!(spec.handler, HandlerSpec::Webhook { .. }) => Level::Admin,
@@ -104,7 +104,7 @@ keywords! {
 
 impl Phase {
     /// The phases of the guards of file operations.
-    pub const FILE_GUARDS: [Phase; 5] =
+    pub(crate) const FILE_GUARDS: [Phase; 5] =
         [Phase::PreOpen, Phase::PreCreate, Phase::PreDelete, Phase::PreRename, Phase::PreSetattr];
 
     /// Whether its hooks can veto.
@@ -137,6 +137,7 @@ pub struct HookSpec {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[allow(missing_docs, reason = "the fields are the arguments of the command")]
+#[expect(clippy::large_enum_variant, reason = "there is one for each command")]
 pub enum HandlerSpec {
     /// Vetoes if a CEL expression is true.
     Rule { text: String },
@@ -236,7 +237,7 @@ pub struct TestResult {
 /// What a handler is told. Inside the daemon its paths start at the volume's root, and handlers get them as the hook's
 /// adder would write them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct HookEvent {
+pub(crate) struct HookEvent {
     /// The hook's name.
     pub hook: String,
     /// The hook's phase.
@@ -277,7 +278,7 @@ pub struct HookEvent {
 
 impl HookEvent {
     /// An event with no further facts.
-    pub fn new(phase: Phase, op: &str, principal: &str, path: impl Into<std::path::PathBuf>) -> HookEvent {
+    pub(crate) fn new(phase: Phase, op: &str, principal: &str, path: impl Into<std::path::PathBuf>) -> HookEvent {
         HookEvent {
             hook: String::new(),
             phase,
@@ -303,7 +304,7 @@ impl HookEvent {
 
 /// One change of a merge.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct MergedPath {
+pub(crate) struct MergedPath {
     /// `added`, `deleted`, `modified`, `renamed` or `type_changed`.
     pub status: String,
     /// The new path, unless the file was deleted.

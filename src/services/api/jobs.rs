@@ -44,7 +44,7 @@ pub enum JobRequest {
 
 impl JobRequest {
     /// The lowest level that may send it.
-    pub fn level(&self) -> Level {
+    pub(super) fn level(&self) -> Level {
         use JobRequest::*;
         match self {
             Configure { change } if *change != SettingsChange::default() => Level::Admin,

@@ -7,7 +7,6 @@ use super::{LogFilter, RawPath};
 /// A query that any caller may send, and that changes no rights. The reply is JSON in a `Response::Text`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum MemberQuery {
     /// Returns a list of notices about the members that users and grants do not reach.
     Notices { occasion: Occasion, path: RawPath },
@@ -20,7 +19,6 @@ pub enum MemberQuery {
 /// What has just been done with a path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Occasion {
     Share,
     Join,

@@ -18,15 +18,18 @@ pub mod triggers;
 mod types;
 
 pub use containment::{Connection, Containment, NetworkRules, SentRequest};
-pub use facts::{Cause, EventFacts};
+pub(crate) use facts::{Cause, EventFacts};
 pub use holding::{Holding, Redaction, RuleRole};
 pub use members::{MemberQuery, Occasion};
 pub use replies::{
-    AgentInfo, ChainHead, Event, EventPage, GrantInfo, GroupInfo, LogSettings, Response, RunInfo, ServiceInfo,
-    TokenInfo, UndoInfo, UndoLine, UserInfo, Verdict, Verification,
+    AgentInfo, Event, EventPage, GrantInfo, GroupInfo, LogSettings, Response, ServiceInfo, TokenInfo, UndoInfo,
+    UndoLine, UserInfo, Verdict, Verification,
 };
+pub(crate) use replies::{ChainHead, RunInfo};
 pub use requests::Request;
-pub use review::{ItemState, Review, ReviewItem, ReviewQuery};
+pub(crate) use review::ReviewItem;
+pub use review::{ItemState, Review, ReviewQuery};
 pub use secrets::{AllowedPush, SecretRules};
-pub use tasks::{Blob, Bundle, BundleFile, CommandSpec, Exit, HostUser, Launch, RightsSpec, SkillRef};
+pub use tasks::{Blob, Bundle, CommandSpec, Exit, HostUser, Launch, RightsSpec};
+pub(crate) use tasks::{BundleFile, SkillRef};
 pub use types::{Action, GroupMapping, Level, LogFilter, OidcIdentity, OidcProvider, RawPath, Scope, TupleText};

@@ -227,7 +227,7 @@ pub struct Event {
 impl Event {
     /// The operations on files and services. `continue` is the first write since a snapshot through a descriptor that wrote before it. A
     /// `gap` stands for events that were not recorded.
-    pub const OPS: [&str; 24] = [
+    const OPS: [&str; 24] = [
         "open",
         "write",
         "continue",
@@ -257,7 +257,7 @@ impl Event {
     /// A file was sent to a client, whether or not a program there has opened it.
     pub(crate) const PREFETCH_OP: &str = "prefetch";
 
-    /// [`Event::OPS`], and the operations of connections, held changes, requests and prefetching.
+    /// `Event::OPS`, and the operations of connections, held changes, requests and prefetching.
     pub fn all_ops() -> Vec<&'static str> {
         [
             &Event::OPS[..],

@@ -8,7 +8,6 @@ use super::Request;
 /// agents'. The reply is JSON in a `Response::Text`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ReviewQuery {
     /// Returns a [`Review`] of the hooks and triggers.
     Rules,

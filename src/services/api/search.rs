@@ -30,7 +30,7 @@ pub enum SearchRequest {
 
 impl SearchRequest {
     /// The lowest level that may send it.
-    pub fn level(&self) -> Level {
+    pub(super) fn level(&self) -> Level {
         use SearchRequest::*;
         match self {
             Find { .. } => Level::Agent,

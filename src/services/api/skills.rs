@@ -6,9 +6,7 @@ use nexus_kernel::util::text::printable;
 use serde::{Deserialize, Serialize};
 
 use super::{Bundle, Level, RawPath};
-pub use crate::skills::format::{
-    FILE_NAMES, Frontmatter, MAX_BYTES, MAX_DEPTH, MAX_FILES, MAX_PART_BYTES, Problem, check_files, validate,
-};
+pub use crate::skills::format::{FILE_NAMES, MAX_BYTES, MAX_DEPTH, MAX_FILES, check_files, validate};
 
 /// Whose skill it is. An earlier tier overrides a later one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -61,7 +59,7 @@ pub enum SkillRequest {
 
 impl SkillRequest {
     /// The lowest level that may send it. Each tier has further conditions.
-    pub fn level(&self) -> Level {
+    pub(super) fn level(&self) -> Level {
         Level::Agent
     }
 

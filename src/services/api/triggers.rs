@@ -24,7 +24,7 @@ pub enum TriggerRequest {
 
 impl TriggerRequest {
     /// The lowest level that may send it.
-    pub fn level(&self) -> Level {
+    pub(super) fn level(&self) -> Level {
         Level::Operator
     }
 

@@ -90,7 +90,7 @@ pub struct Scope {
     /// Network rules and resource limits, which all apply.
     pub containment: Vec<Containment>,
     /// Which of its changes are held for review.
-    pub holding: Holding,
+    pub holding: Box<Holding>,
     /// The rules that this build cannot read. Nothing is granted under them.
     pub unknown: Vec<UnknownRule>,
 }

@@ -11,7 +11,7 @@ use crate::error::Result;
 
 const TABLE: &str = "token_parents";
 
-pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(table(TABLE, [text("parent"), text("id")], &["parent", "id"]).if_not_exists())
 }
 
@@ -20,7 +20,7 @@ pub(super) fn record(sql: &mut Sql<'_>, id: &str, parent: &str) -> Result<()> {
 }
 
 /// Returns the ids of the tokens that were made with any of these, directly or through others.
-pub fn of(sql: &mut Sql<'_>, parents: &[String]) -> Result<Vec<String>> {
+pub(crate) fn of(sql: &mut Sql<'_>, parents: &[String]) -> Result<Vec<String>> {
     let mut found = Vec::new();
     let mut pending = parents.to_vec();
     while let Some(parent) = pending.pop() {

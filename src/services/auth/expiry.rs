@@ -19,7 +19,7 @@ fn margin_sec(token: &TokenInfo) -> i64 {
 }
 
 /// The state of a token, as far as its own lifetime decides it.
-pub fn review(token: &TokenInfo, now_sec: i64) -> ReviewItem {
+pub(crate) fn review(token: &TokenInfo, now_sec: i64) -> ReviewItem {
     let TokenInfo { id, principal, expires, .. } = token;
     let (state, message) = if now_sec >= *expires {
         (ItemState::Lapsed, format!("token {id} of {principal} expired at {}", time_text(*expires)))
@@ -33,7 +33,7 @@ pub fn review(token: &TokenInfo, now_sec: i64) -> ReviewItem {
 
 /// The tokens that were presented to this node near their end. For each id, it has the time until which that counts as use.
 #[derive(Default)]
-pub struct TokenUses(Mutex<HashMap<String, i64>>);
+pub(crate) struct TokenUses(Mutex<HashMap<String, i64>>);
 
 impl TokenUses {
     pub(super) fn note(&self, token: &TokenInfo, now_sec: i64) {
@@ -51,7 +51,7 @@ impl TokenUses {
     }
 
     /// The ids of those that count as in use.
-    pub fn current(&self, now_sec: i64) -> Vec<String> {
+    pub(crate) fn current(&self, now_sec: i64) -> Vec<String> {
         let mut uses = self.0.lock();
         uses.retain(|_, until_sec| *until_sec >= now_sec);
         uses.keys().cloned().collect()

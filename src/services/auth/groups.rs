@@ -17,7 +17,7 @@ const MAX_NESTING: usize = 16;
 pub(super) const MEMBER: &str = "member";
 
 /// Returns an existing group as an object.
-pub fn require_group(sql: &mut Sql<'_>, name: &str) -> Result<Object> {
+pub(crate) fn require_group(sql: &mut Sql<'_>, name: &str) -> Result<Object> {
     let name = checked_name("group", name)?;
     let found = sql.row(select("user_groups", &["name"]).and_where(column("name").eq(name)), Fields::text)?;
     found.ok_or_else(|| refused!(NotFound, "there is no group {name:?}").hint("`nexus-fuse group add` adds one"))?;
@@ -70,7 +70,7 @@ fn check_nesting(sql: &mut Sql<'_>, outer: &Object, inner: &Object) -> Result<()
 }
 
 impl Auth {
-    pub fn groups(&self) -> Result<Vec<GroupInfo>> {
+    pub(super) fn groups(&self) -> Result<Vec<GroupInfo>> {
         let mut sql = self.db.read()?;
         let names = BTreeSet::from_iter(sql.rows(&select("user_groups", &["name"]), Fields::text)?);
         let describe = |name: String| {
@@ -82,7 +82,7 @@ impl Auth {
         names.into_iter().map(describe).collect()
     }
 
-    pub fn add_members(&self, group: &str, members: &[String]) -> Result<()> {
+    pub(super) fn add_members(&self, group: &str, members: &[String]) -> Result<()> {
         let group = Object::new("group", checked_name("group", group)?);
         self.revision.change(|sql| {
             sql.delete("user_groups", column("name").eq(&group.id))?;
@@ -97,7 +97,7 @@ impl Auth {
         })
     }
 
-    pub fn remove_members(&self, group: &str, members: &[String]) -> Result<()> {
+    pub(super) fn remove_members(&self, group: &str, members: &[String]) -> Result<()> {
         self.revision.change(|sql| {
             let group = require_group(sql, group)?;
             members.iter().try_for_each(|member| {
@@ -112,7 +112,7 @@ impl Auth {
         })
     }
 
-    pub fn remove_group(&self, group: &str) -> Result<()> {
+    pub(super) fn remove_group(&self, group: &str) -> Result<()> {
         self.revision.change(|sql| {
             let group = require_group(sql, group)?;
             sql.delete("user_groups", column("name").eq(&group.id))?;

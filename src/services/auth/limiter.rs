@@ -17,13 +17,13 @@ pub(super) struct Limiter(Mutex<HashMap<String, Instant>>);
 
 impl Limiter {
     /// How long the source has to wait, if at all.
-    pub fn wait(&self, source: &str) -> Option<Duration> {
+    pub(super) fn wait(&self, source: &str) -> Option<Duration> {
         let sources = self.0.lock();
         let debt = sources.get(key(&sources, source))?.checked_duration_since(Instant::now())?;
         debt.checked_sub(INTERVAL * (BURST - 1))
     }
 
-    pub fn failed(&self, source: &str) {
+    pub(super) fn failed(&self, source: &str) {
         let (mut sources, now) = (self.0.lock(), Instant::now());
         sources.retain(|_, forgotten| *forgotten > now);
         let key = key(&sources, source).to_owned();

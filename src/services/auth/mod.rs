@@ -1,17 +1,17 @@
 //! [`Auth`]: users, groups, and the credentials that identify a caller.
 
-pub mod derived_tokens;
+pub(crate) mod derived_tokens;
 mod dispatch;
-pub mod expiry;
+pub(crate) mod expiry;
 mod groups;
 mod limiter;
 mod login;
 mod oidc;
-pub mod oidc_groups;
+pub(crate) mod oidc_groups;
 mod oidc_keys;
 mod server_key;
-pub mod tokens;
-pub mod users;
+pub(crate) mod tokens;
+pub(crate) mod users;
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::event_log::{AuditLog, EventLog};
 use crate::principal::{Caller, Principal};
 use crate::registry::{Context, Metric, Service};
 
-pub use groups::require_group;
+pub(crate) use groups::require_group;
 pub use login::Login;
 pub use tokens::is_branch_token;
 use tokens::refuse_branch_token;
@@ -72,7 +72,7 @@ impl Admission {
 }
 
 /// Keeps identities, and authenticates callers.
-pub struct Auth {
+pub(crate) struct Auth {
     db: Arc<Db>,
     revision: Arc<Revision>,
     cache: Arc<SharedCache>,
@@ -84,9 +84,9 @@ pub struct Auth {
 }
 
 impl Auth {
-    pub const NAME: &str = "auth";
+    pub(crate) const NAME: &str = "auth";
 
-    pub fn new(db: Arc<Db>, revision: Arc<Revision>, cache: Arc<SharedCache>, log: Arc<dyn EventLog>) -> Auth {
+    pub(crate) fn new(db: Arc<Db>, revision: Arc<Revision>, cache: Arc<SharedCache>, log: Arc<dyn EventLog>) -> Auth {
         Auth {
             db,
             revision,
@@ -99,13 +99,13 @@ impl Auth {
         }
     }
 
-    pub fn provider_groups(&self) -> oidc_groups::ProviderGroups<'_> {
+    fn provider_groups(&self) -> oidc_groups::ProviderGroups<'_> {
         oidc_groups::ProviderGroups(self)
     }
 
     /// Identifies a caller. `source` says where the attempt comes from. One that fails too often is no longer told why, but
     /// is not locked out: a gateway such as the MCP server presents the tokens of many clients.
-    pub fn authenticate(&self, credential: Credential<'_>, source: &str) -> Result<Caller> {
+    pub(crate) fn authenticate(&self, credential: Credential<'_>, source: &str) -> Result<Caller> {
         let branch = if let Credential::Token(token) = credential { tokens::branch_of(token) } else { None };
         self.identify(credential).and_then(|admitted| refuse_branch_token(branch).map(|()| admitted.caller())).map_err(
             |error| {
@@ -173,7 +173,7 @@ impl Auth {
     }
 
     /// The state of a token. It has lapsed exactly if a login with it would be refused.
-    pub fn review_token(&self, stored: &tokens::StoredToken) -> Result<ReviewItem> {
+    pub(crate) fn review_token(&self, stored: &tokens::StoredToken) -> Result<ReviewItem> {
         let item = expiry::review(&stored.info, self.db.clock().now_sec());
         if item.state == ItemState::Lapsed {
             return Ok(item);

@@ -92,7 +92,7 @@ impl Auth {
         self.provider_groups().follow(provider, &user, claims).map(|()| user.info.name)
     }
 
-    pub fn add_provider(&self, provider: &OidcProvider) -> Result<()> {
+    pub(super) fn add_provider(&self, provider: &OidcProvider) -> Result<()> {
         let provider = OidcProvider { name: checked_name("provider", &provider.name)?.to_owned(), ..provider.clone() };
         checked_url(provider.jwks_url.as_ref().unwrap_or(&provider.issuer))?;
         if provider.issuer.is_empty() || provider.audience.is_empty() {
@@ -102,7 +102,7 @@ impl Auth {
         self.revision.change(|sql| sql.put("providers", &["name", "record"], 1, vec![row.clone()]))
     }
 
-    pub fn remove_provider(&self, name: &str) -> Result<()> {
+    pub(super) fn remove_provider(&self, name: &str) -> Result<()> {
         self.revision.change(|sql| {
             require_provider(sql, name)?;
             oidc_groups::store(sql, name, &GroupMapping::default())?;

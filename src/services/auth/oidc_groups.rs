@@ -19,18 +19,18 @@ use crate::rebac::tuples;
 const TABLE: &str = "provider_groups";
 const MISSING_CLAIM: &str = "groups_claim_missing:";
 
-pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(table(TABLE, [text("provider"), text("record")], &["provider"]).if_not_exists())
 }
 
-pub fn load(sql: &mut Sql<'_>, provider: &str) -> Result<GroupMapping> {
+pub(crate) fn load(sql: &mut Sql<'_>, provider: &str) -> Result<GroupMapping> {
     Ok(sql
         .row(select(TABLE, &["record"]).and_where(column("provider").eq(provider)), Fields::json)?
         .unwrap_or_default())
 }
 
 /// The providers whose mappings name a group.
-pub fn providers_of(sql: &mut Sql<'_>, group: &str) -> Result<Vec<String>> {
+pub(crate) fn providers_of(sql: &mut Sql<'_>, group: &str) -> Result<Vec<String>> {
     let parse = |row: &mut Fields| Ok((row.text()?, row.json::<GroupMapping>()?));
     let mut all = sql.rows(&select(TABLE, &["provider", "record"]), parse)?;
     all.retain(|(_, mapping)| mapping.groups.values().any(|mapped| mapped == group));
@@ -70,7 +70,7 @@ pub(super) fn forget_missing_claim(sql: &mut Sql<'_>, user: &User) -> Result<()>
 }
 
 /// Returns a warning for each user who has left groups because her tokens lack the claim.
-pub fn missing_claim_warnings(sql: &mut Sql<'_>) -> Result<Vec<String>> {
+pub(crate) fn missing_claim_warnings(sql: &mut Sql<'_>) -> Result<Vec<String>> {
     let is_mark = column("name").like(format!("{MISSING_CLAIM}%"));
     let marks = sql.rows(select("counters", &["name"]).and_where(is_mark), Fields::text)?;
     let mut warnings = Vec::new();
@@ -116,11 +116,11 @@ fn differences(sql: &mut Sql<'_>, mapping: &GroupMapping, user: &User, claims: &
 }
 
 /// The mappings of the providers' groups.
-pub struct ProviderGroups<'a>(pub(super) &'a Auth);
+pub(crate) struct ProviderGroups<'a>(pub(super) &'a Auth);
 
 impl ProviderGroups<'_> {
     /// Returns a provider's mapping, after replacing it with `new`.
-    pub fn mapping(&self, provider: &str, new: Option<&GroupMapping>) -> Result<GroupMapping> {
+    pub(super) fn mapping(&self, provider: &str, new: Option<&GroupMapping>) -> Result<GroupMapping> {
         oidc::require_provider(&mut self.0.db.read()?, provider)?;
         if let Some(new) = new {
             if new.claim.is_empty() && !new.groups.is_empty() {

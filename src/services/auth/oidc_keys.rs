@@ -63,7 +63,12 @@ impl Published {
 
 impl KeyCache {
     /// Returns the provider's keys that may have signed a token with this key id.
-    pub fn keys(&self, provider: &OidcProvider, id: Option<&str>, clock: WallClock<'_>) -> Result<Vec<DecodingKey>> {
+    pub(super) fn keys(
+        &self,
+        provider: &OidcProvider,
+        id: Option<&str>,
+        clock: WallClock<'_>,
+    ) -> Result<Vec<DecodingKey>> {
         let place = Place { issuer: provider.issuer.clone(), jwks_url: provider.jwks_url.clone() };
         let published = self.0.lock().entry(place).or_default().clone();
         let known = published.matching(id, MAX_KEY_AGE);

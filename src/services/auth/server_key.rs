@@ -10,7 +10,7 @@ const NAME: &str = "tls";
 
 impl Auth {
     /// Returns the key, which `generate` makes if there is none yet.
-    pub fn server_key(&self, generate: &dyn Fn() -> std::io::Result<Vec<u8>>) -> Result<Vec<u8>> {
+    pub(crate) fn server_key(&self, generate: &dyn Fn() -> std::io::Result<Vec<u8>>) -> Result<Vec<u8>> {
         self.db.transact(|sql| {
             let query = select("server_keys", &["pkcs8"]).and_where(column("name").eq(NAME)).take();
             if let Some(key) = sql.row(&query, Fields::bytes)? {

@@ -62,7 +62,7 @@ pub(crate) fn refuse_branch_token(branch: Option<u64>) -> Result<()> {
 fn random_hex<const BYTES: usize>() -> Result<String> {
     let mut bytes = [0; BYTES];
     SystemRandom::new().fill(&mut bytes).map_err(|_| refused!(Io, "the system has no source of random numbers"))?;
-    Ok(hex(&bytes))
+    Ok(hex(bytes))
 }
 
 /// The id in an API token. The token still has to be verified.
@@ -72,7 +72,7 @@ fn id_of(token: &str) -> Option<&str> {
 }
 
 /// A token that has not been revoked. It may have expired.
-pub struct StoredToken {
+pub(crate) struct StoredToken {
     pub info: TokenInfo,
     /// The generation of its agent that it was issued to.
     pub generation: u64,
@@ -83,15 +83,15 @@ fn parse_stored(row: &mut Fields) -> Result<StoredToken> {
     Ok(StoredToken { info: parse(row)?, generation: row.count()?, hash: row.bytes()? })
 }
 
-pub fn with_id(sql: &mut Sql<'_>, id: &str) -> Result<Option<StoredToken>> {
+pub(crate) fn with_id(sql: &mut Sql<'_>, id: &str) -> Result<Option<StoredToken>> {
     sql.row(select("tokens", &COLUMNS).and_where(column("id").eq(id)), parse_stored)
 }
 
-pub fn all(sql: &mut Sql<'_>) -> Result<Vec<StoredToken>> {
+pub(crate) fn all(sql: &mut Sql<'_>) -> Result<Vec<StoredToken>> {
     sql.rows(&select("tokens", &COLUMNS), parse_stored)
 }
 
-pub fn ids_of(sql: &mut Sql<'_>, principal: &Principal) -> Result<Vec<String>> {
+pub(crate) fn ids_of(sql: &mut Sql<'_>, principal: &Principal) -> Result<Vec<String>> {
     sql.rows(select("tokens", &["id"]).and_where(column("principal").eq(principal.to_string())), Fields::text)
 }
 
@@ -112,7 +112,7 @@ pub(super) fn verify(sql: &mut Sql<'_>, token: &str) -> Result<StoredToken> {
 }
 
 /// Revokes tokens, and all that were made with them.
-pub fn revoke(sql: &mut Sql<'_>, ids: &[String]) -> Result<()> {
+pub(crate) fn revoke(sql: &mut Sql<'_>, ids: &[String]) -> Result<()> {
     let now_sec = sql.clock().now_sec();
     sql.delete("revoked_tokens", column("revoked").lt(now_sec - KEEP_EXPIRED_SEC))?;
     for id in ids.iter().chain(&derived_tokens::of(sql, ids)?) {
@@ -125,13 +125,13 @@ pub fn revoke(sql: &mut Sql<'_>, ids: &[String]) -> Result<()> {
 }
 
 /// The longest lifetime of a token that a caller below admin makes, if there is a limit.
-pub fn max_delegated_ttl_sec(sql: &mut Sql<'_>) -> Result<Option<u64>> {
+pub(super) fn max_delegated_ttl_sec(sql: &mut Sql<'_>) -> Result<Option<u64>> {
     Ok(sql.counter(MAX_DELEGATED_TTL)?.filter(|sec| *sec > 0))
 }
 
 /// What [`Auth::create_token`] makes.
 #[derive(Clone, Copy)]
-pub struct TokenSpec<'a> {
+pub(crate) struct TokenSpec<'a> {
     pub principal: &'a Principal,
     pub ttl_sec: u64,
     pub label: &'a str,
@@ -143,7 +143,7 @@ pub struct TokenSpec<'a> {
 
 impl Auth {
     /// Returns a new token and its description.
-    pub fn create_token(&self, spec: TokenSpec<'_>) -> Result<(String, TokenInfo)> {
+    pub(super) fn create_token(&self, spec: TokenSpec<'_>) -> Result<(String, TokenInfo)> {
         let TokenSpec { principal, ttl_sec, label, branch, made_with } = spec;
         if !(1..=MAX_TTL_SEC).contains(&ttl_sec) {
             return Err(invalid!("a token's lifetime must be between a second and ten years"));
@@ -191,7 +191,7 @@ impl Auth {
     }
 
     /// All tokens, oldest first.
-    pub fn tokens(&self) -> Result<Vec<TokenInfo>> {
+    pub(super) fn tokens(&self) -> Result<Vec<TokenInfo>> {
         let mut tokens = self.db.read()?.rows(&select("tokens", &COLUMNS), parse)?;
         tokens.cold_sort_by_key(|token| token.created);
         Ok(tokens)

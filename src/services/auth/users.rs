@@ -15,7 +15,7 @@ use crate::tasks::Identity;
 const COLUMNS: [&str; 5] = ["name", "level", "uid", "oidc", "id"];
 
 /// A stored user.
-pub struct User {
+pub(crate) struct User {
     pub info: UserInfo,
     /// Tells the user from an earlier one of the same name.
     pub id: i64,
@@ -31,11 +31,11 @@ fn find(sql: &mut Sql<'_>, condition: Expr) -> Result<Option<User>> {
     sql.row(select("users", &COLUMNS).and_where(condition), parse)
 }
 
-pub fn named(sql: &mut Sql<'_>, name: &str) -> Result<Option<User>> {
+pub(crate) fn named(sql: &mut Sql<'_>, name: &str) -> Result<Option<User>> {
     find(sql, column("name").eq(checked_name("user", name)?))
 }
 
-pub fn require(sql: &mut Sql<'_>, name: &str) -> Result<User> {
+pub(crate) fn require(sql: &mut Sql<'_>, name: &str) -> Result<User> {
     named(sql, name)?.ok_or_else(|| match super::require_group(sql, name) {
         Ok(group) => refused!(NotFound, "there is no user {name:?}").hint(format!("for the group, write {group}")),
         Err(_) => refused!(NotFound, "there is no user {name:?}").hint("`nexus-fuse user add` adds one"),
@@ -50,7 +50,7 @@ pub(super) fn with_identity(sql: &mut Sql<'_>, identity: &OidcIdentity) -> Resul
     find(sql, column("oidc").eq(to_json(identity)?))
 }
 
-pub fn all(sql: &mut Sql<'_>) -> Result<Vec<User>> {
+pub(crate) fn all(sql: &mut Sql<'_>) -> Result<Vec<User>> {
     let mut users = sql.rows(&select("users", &COLUMNS), parse)?;
     users.cold_sort_by(|one, other| one.info.name.cmp(&other.info.name));
     Ok(users)
@@ -80,7 +80,7 @@ fn keep_guards(sql: &mut Sql<'_>, user: &User) -> Result<()> {
 }
 
 impl Auth {
-    pub fn add_user(&self, info: UserInfo) -> Result<()> {
+    pub(super) fn add_user(&self, info: UserInfo) -> Result<()> {
         let id = self.db.clock().now_ns();
         let user = User { info: UserInfo { name: checked_name("user", &info.name)?.to_owned(), ..info }, id };
         if user.info.name == Principal::Owner.to_string() {
@@ -92,7 +92,7 @@ impl Auth {
         })
     }
 
-    pub fn change_user(
+    pub(super) fn change_user(
         &self,
         name: &str,
         level: Option<Level>,
@@ -111,7 +111,7 @@ impl Auth {
     }
 
     /// Removes a user with all that refers to it, so that a later user of that name starts with nothing.
-    pub fn remove_user(&self, name: &str) -> Result<()> {
+    pub(super) fn remove_user(&self, name: &str) -> Result<()> {
         self.revision.change(|sql| {
             let user = require(sql, name)?;
             keep_guards(sql, &user)?;

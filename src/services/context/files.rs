@@ -25,7 +25,7 @@ const MAX_PENDING: usize = 100_000;
 const READ_BYTES: usize = 1 << 20;
 
 /// Compiles an entry of `exclude`, which matches at any depth.
-pub fn exclusion(glob: &str) -> Result<GlobMatcher> {
+pub(super) fn exclusion(glob: &str) -> Result<GlobMatcher> {
     if glob.is_empty() || glob.starts_with('/') || glob.contains("{{") {
         return Err(invalid!("expected a relative glob without variables, such as \"target\" or \"*.log\""));
     }
@@ -41,7 +41,7 @@ struct Walk<'a> {
 }
 
 /// Adds the files that match. Their paths start at the deepest directory that holds all that the patterns name.
-pub fn copy(reading: &Reading<'_>, patterns: &[Pattern], exclude: &[Text], output: &mut Output) -> Result<()> {
+pub(super) fn copy(reading: &Reading<'_>, patterns: &[Pattern], exclude: &[Text], output: &mut Output) -> Result<()> {
     let exclude = exclude.iter().map(|glob| exclusion(&glob.value)).collect::<Result<_>>()?;
     let (mut walk, mut top) = (Walk { reading, patterns, exclude, pending: BTreeMap::new() }, None::<&Path>);
     for pattern in patterns {

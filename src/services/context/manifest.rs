@@ -26,7 +26,7 @@ const MAX_HITS: usize = 100;
 const INTERPRETERS: [&str; 10] = ["sh", "bash", "dash", "zsh", "python", "node", "perl", "ruby", "php", "awk"];
 
 #[derive(Serialize, Deserialize)]
-pub struct Manifest {
+pub(crate) struct Manifest {
     pub(super) sources: Vec<Source>,
 }
 
@@ -38,14 +38,14 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub fn name(&self) -> &str {
+    pub(super) fn name(&self) -> &str {
         &self.spec.name.value
     }
 }
 
 impl Manifest {
     /// Checks a manifest that will get these variables. Its paths are those that the caller sees.
-    pub fn new(written: &ManifestSource, variables: &[&str], mounts: &MountMap) -> Result<Manifest> {
+    pub(super) fn new(written: &ManifestSource, variables: &[&str], mounts: &MountMap) -> Result<Manifest> {
         if variables.contains(&AGENT_ID) {
             return Err(invalid!("the variable {AGENT_ID} cannot be set: it is the name of the agent or user"));
         }

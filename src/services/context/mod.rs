@@ -34,7 +34,7 @@ use paths::Pattern;
 use snapshot::Snapshot;
 use sources::{Reading, Resolution};
 
-pub const NAME: &str = "context";
+pub(crate) const NAME: &str = "context";
 
 /// The variable that every manifest has.
 const AGENT_ID: &str = "agent.id";
@@ -42,10 +42,10 @@ const AGENT_ID: &str = "agent.id";
 const PINNED: &str = "manifest.json";
 
 /// The values of a manifest's variables, by names such as `event.path`.
-pub type Variables = std::collections::BTreeMap<String, RawPath>;
+pub(crate) type Variables = std::collections::BTreeMap<String, RawPath>;
 
 /// What other services can ask of manifests.
-pub trait ContextResolver: Send + Sync {
+pub(crate) trait ContextResolver: Send + Sync {
     /// Checks a manifest that will get these variables, and returns it with its scripts, in the form to store. Its paths
     /// are those that the caller sees.
     fn pin(&self, source: &ManifestSource, variables: &[&str], mounts: &MountMap) -> Result<Bundle>;
@@ -63,7 +63,7 @@ pub trait ContextResolver: Send + Sync {
 }
 
 /// Resolves manifests. It stores nothing: the caller keeps the result.
-pub struct Contexts {
+pub(crate) struct Contexts {
     parts: Parts,
     search: Arc<dyn SearchIndex>,
     is_running: AtomicBool,
@@ -94,7 +94,7 @@ impl ContextResolver for Contexts {
 }
 
 impl Contexts {
-    pub fn new(parts: Parts, search: Arc<dyn SearchIndex>) -> Arc<Contexts> {
+    pub(crate) fn new(parts: Parts, search: Arc<dyn SearchIndex>) -> Arc<Contexts> {
         let (resolved, failed) = Default::default();
         Arc::new(Contexts { parts, search, is_running: false.into(), resolved, failed, sweeper: Mutex::default() })
     }

@@ -11,7 +11,7 @@ use crate::db::to_json;
 use crate::error::{Error, Result};
 use crate::tasks::bundles::sha256;
 
-pub struct Output {
+pub(crate) struct Output {
     pub files: Bundle,
     pub locked: LockedSource,
     /// How many more bytes fit. Markers do not count.
@@ -20,13 +20,13 @@ pub struct Output {
 }
 
 impl Output {
-    pub fn new(source: &Source) -> Output {
+    pub(super) fn new(source: &Source) -> Output {
         let (name, kind) = (source.name().to_owned(), source.spec.kind.name().to_owned());
         let locked = LockedSource { name, kind, ..LockedSource::default() };
         Output { files: Bundle::default(), locked, room: source.max_bytes, max_bytes: source.max_bytes }
     }
 
-    pub fn failed(source: &Source, error: &Error) -> Output {
+    pub(super) fn failed(source: &Source, error: &Error) -> Output {
         let mut output = Output::new(source);
         // The details would name this node's database.
         let is_store = matches!(error, Error::Store(_));
@@ -35,13 +35,13 @@ impl Output {
     }
 
     /// The source's name with an extension.
-    pub fn path(&self, extension: &str) -> PathBuf {
+    pub(super) fn path(&self, extension: &str) -> PathBuf {
         format!("{}.{extension}", self.locked.name).into()
     }
 
     /// Adds a file. If it does not fit, text is cut and gets a marker, and anything else is left out. Either way,
     /// `content` need have only one byte too many.
-    pub fn add(&mut self, path: PathBuf, executable: bool, mut content: Vec<u8>) {
+    pub(super) fn add(&mut self, path: PathBuf, executable: bool, mut content: Vec<u8>) {
         if content.len() <= self.room {
             self.room -= content.len();
             return self.push(path, executable, content, false);
@@ -62,7 +62,7 @@ impl Output {
 
     /// Adds a JSON object per line, of as many records as fit. If that is not all, the last line says so.
     /// `is_backwards` puts the first record last, and that line first.
-    pub fn add_records(&mut self, records: &[impl Serialize], is_backwards: bool) -> Result<()> {
+    pub(super) fn add_records(&mut self, records: &[impl Serialize], is_backwards: bool) -> Result<()> {
         let mut lines = Vec::new();
         for record in records {
             let line = to_json(record)? + "\n";

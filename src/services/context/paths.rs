@@ -19,7 +19,7 @@ const NO_BASE: &str =
 
 /// A path whose variables have no values yet.
 #[derive(Serialize, Deserialize)]
-pub struct PathTemplate {
+pub(crate) struct PathTemplate {
     text: String,
     /// The names before the first variable or wildcard, from the root of the volume that it was pinned on.
     start: Option<RawPath>,
@@ -30,7 +30,7 @@ pub struct PathTemplate {
 }
 
 /// A path or glob on this node.
-pub struct Pattern {
+pub(crate) struct Pattern {
     /// How messages call it.
     text: String,
     /// The names before the first wildcard, from the volume's root.
@@ -41,7 +41,7 @@ pub struct Pattern {
 
 impl PathTemplate {
     /// Splits a path that the caller sees. A relative one starts at `base`.
-    pub fn new(text: &str, allows_glob: bool, base: Option<&Path>, mounts: &MountMap) -> Result<PathTemplate> {
+    pub(super) fn new(text: &str, allows_glob: bool, base: Option<&Path>, mounts: &MountMap) -> Result<PathTemplate> {
         if text.is_empty() || text.len() > MAX_PATH_BYTES || text.contains('\0') {
             return Err(invalid!("a path has 1 to {MAX_PATH_BYTES} bytes, and no NUL"));
         }
@@ -82,7 +82,7 @@ impl PathTemplate {
 
     /// Substitutes the variables. `pinned` translates the paths of the volume that the manifest was pinned on, and
     /// `seen` those that a command sees.
-    pub fn expand(&self, variables: &Variables, (pinned, seen): &(MountMap, MountMap)) -> Result<Pattern> {
+    pub(super) fn expand(&self, variables: &Variables, (pinned, seen): &(MountMap, MountMap)) -> Result<Pattern> {
         let value = |name: &str| match template::value(name, variables)? {
             value if value.is_empty() || value.len() > MAX_PATH_BYTES => {
                 Err(invalid!("the variable {name} must have 1 to {MAX_PATH_BYTES} bytes, since it is part of a path"))
@@ -110,7 +110,7 @@ impl PathTemplate {
     }
 }
 
-pub fn compile(glob: &str) -> Result<GlobMatcher> {
+pub(super) fn compile(glob: &str) -> Result<GlobMatcher> {
     // Deeper nesting than the regular expressions allow would make `compile_matcher` panic.
     if glob.len() > MAX_PATH_BYTES || glob.matches('{').count() > 32 {
         return Err(invalid!("a glob has at most {MAX_PATH_BYTES} bytes and 32 braces"));
@@ -121,7 +121,7 @@ pub fn compile(glob: &str) -> Result<GlobMatcher> {
 
 impl Pattern {
     /// Whether a path from the volume's root, or a directory above it, matches.
-    pub fn matches(&self, path: &Path) -> bool {
+    pub(super) fn matches(&self, path: &Path) -> bool {
         path.strip_prefix(&self.path).is_ok_and(|rest| {
             let mut above = rest.ancestors().filter(|path| !path.as_os_str().is_empty());
             self.glob.as_ref().is_none_or(|(glob, _)| above.any(|path| glob.is_match(path)))
@@ -129,13 +129,13 @@ impl Pattern {
     }
 
     /// Whether anything below a directory can match, if that is the pattern's own directory or below it.
-    pub fn reaches(&self, dir: &Path) -> bool {
+    pub(super) fn reaches(&self, dir: &Path) -> bool {
         let is_shallow = |rest| self.glob.as_ref().is_some_and(|(_, depth)| names(rest).count() < *depth);
         dir.strip_prefix(&self.path).is_ok_and(is_shallow) || self.matches(dir)
     }
 
     /// An error about it. It names no path of this node.
-    pub fn error(&self, problem: impl std::fmt::Display) -> Error {
+    pub(super) fn error(&self, problem: impl std::fmt::Display) -> Error {
         invalid!("{}: {problem}", self.text)
     }
 }

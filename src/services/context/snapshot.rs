@@ -21,7 +21,7 @@ use crate::tree::FileKey;
 const NO_GROUP: u32 = 65534;
 const ELSEWHERE: &str = "another zone or an attached bucket, which the context's one snapshot cannot cover";
 
-pub struct Snapshot<'a> {
+pub(crate) struct Snapshot<'a> {
     pub parts: &'a Parts,
     pub rights: &'a Confinement,
     /// It sees the snapshot in place of `home`, and can change nothing.
@@ -49,7 +49,7 @@ impl Drop for Closer {
 }
 
 /// The files of a [`Snapshot`].
-pub struct Files {
+pub(crate) struct Files {
     pub fs: Arc<dyn FileSystem>,
     /// The Unix user of the task's commands.
     pub user: RequestContext<'static>,
@@ -61,7 +61,7 @@ pub struct Files {
 
 impl Files {
     /// Looks up a path from the volume's root, and follows no symbolic link.
-    pub fn find(&self, path: &Path) -> Result<Option<Attr>> {
+    pub(super) fn find(&self, path: &Path) -> Result<Option<Attr>> {
         match walk(&*self.fs, &self.user, self.root, path.as_os_str().as_bytes(), Follow::Never) {
             Ok(found) if found.attr.inode.is_dir() || self.shows(found.id().ino().0, path)? => Ok(Some(found.attr)),
             Ok(_) | Err(KernelError::NotFound | KernelError::NotDirectory) => Ok(None),
@@ -71,14 +71,14 @@ impl Files {
 
     /// Whether the task may read a file both at `path` and wherever it is today. The view cannot tell, because a file may
     /// have moved since the snapshot, or have a hidden name outside its directory.
-    pub fn shows(&self, ino: u64, path: &Path) -> Result<bool> {
+    pub(super) fn shows(&self, ino: u64, path: &Path) -> Result<bool> {
         self.live.could_read(&FileKey { zone: self.zone, ino }, path)
     }
 }
 
 impl<'a> Snapshot<'a> {
     /// Opens the snapshot `name`, or else takes one of the smallest directory that holds all that the patterns name.
-    pub fn open(
+    pub(super) fn open(
         parts: &'a Parts,
         rights: &'a Confinement,
         task: &Task,
@@ -113,7 +113,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Returns what a pattern names before its first wildcard. Fails if it reaches what the snapshot does not cover.
-    pub fn locate(&self, pattern: &Pattern, is_excluded: &dyn Fn(&Path) -> bool) -> Result<Option<Attr>> {
+    pub(super) fn locate(&self, pattern: &Pattern, is_excluded: &dyn Fn(&Path) -> bool) -> Result<Option<Attr>> {
         if self.boundaries.iter().any(|point| pattern.path.starts_with(point)) {
             return Err(pattern.error(format_args!("it is in {ELSEWHERE}")));
         }
@@ -127,7 +127,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Returns the live directory of an earlier snapshot of `dir`, or of a directory above it.
-    pub fn earlier(&self, name: &str, dir: &Path) -> Result<FileId> {
+    pub(super) fn earlier(&self, name: &str, dir: &Path) -> Result<FileId> {
         named(self.parts, self.rights, name, &|home, top| home.zone() == self.home.zone() && dir.starts_with(top))
     }
 }

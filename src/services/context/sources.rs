@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_MESSAGE: usize = 500;
 
 /// What the sources of one manifest share.
-pub struct Resolution<'a> {
+pub(crate) struct Resolution<'a> {
     pub snapshot: Snapshot<'a>,
     pub search: &'a Arc<dyn SearchIndex>,
     pub variables: Variables,
@@ -46,11 +46,11 @@ pub struct Resolution<'a> {
 
 impl Resolution<'_> {
     /// Fails the whole context, unless it has failed already.
-    pub fn fail(&self, error: Error) {
+    pub(super) fn fail(&self, error: Error) {
         let _ = self.failure.set(error);
     }
 
-    pub fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<()> {
         if !(self.may_continue)() {
             self.fail(refused!(Interrupted, "resolving the context was stopped"));
         }
@@ -58,7 +58,7 @@ impl Resolution<'_> {
     }
 
     /// Counts a file. One too many fails the whole context, because which source has it depends on their speeds.
-    pub fn count(&self, path: &Path) -> Result<()> {
+    pub(super) fn count(&self, path: &Path) -> Result<()> {
         let mut listed = self.listed.lock();
         *listed = (listed.0 + 1, listed.1 + path.as_os_str().len());
         if listed.0 > MAX_LISTED.0 || listed.1 > MAX_LISTED.1 {
@@ -72,7 +72,7 @@ impl Resolution<'_> {
 }
 
 /// One source at work.
-pub struct Reading<'a> {
+pub(crate) struct Reading<'a> {
     pub resolution: &'a Resolution<'a>,
     source: &'a Source,
     deadline: Instant,
@@ -97,16 +97,16 @@ struct Hit {
 }
 
 impl<'a> Reading<'a> {
-    pub fn new(resolution: &'a Resolution<'a>, source: &'a Source) -> Reading<'a> {
+    pub(super) fn new(resolution: &'a Resolution<'a>, source: &'a Source) -> Reading<'a> {
         Reading { resolution, source, deadline: Instant::now() + Duration::from_millis(source.spec.timeout_ms) }
     }
 
-    pub fn snapshot(&self) -> &'a Snapshot<'a> {
+    pub(super) fn snapshot(&self) -> &'a Snapshot<'a> {
         &self.resolution.snapshot
     }
 
     /// Fails if the source has to stop.
-    pub fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<()> {
         self.resolution.check()?;
         (Instant::now() < self.deadline).then_some(()).ok_or_else(|| self.timed_out())
     }
@@ -115,7 +115,7 @@ impl<'a> Reading<'a> {
         refused!(TimedOut, "timed out after {} ms", self.source.spec.timeout_ms)
     }
 
-    pub fn run(&self, patterns: &[Pattern], output: &mut Output) -> Result<()> {
+    pub(super) fn run(&self, patterns: &[Pattern], output: &mut Output) -> Result<()> {
         let dir = || {
             let pattern = patterns.first().ok_or(KernelError::Invalid)?;
             let found = self.snapshot().locate(pattern, &|_| false)?.filter(|found| found.inode.is_dir());

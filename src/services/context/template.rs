@@ -8,13 +8,13 @@ use crate::error::{Result, invalid, refused};
 
 /// A part of a string.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Piece<'a> {
+pub(crate) enum Piece<'a> {
     Literal(&'a str),
     Variable(&'a str),
 }
 
 /// Splits a string. No piece is empty.
-pub fn parse(mut text: &str) -> Result<Vec<Piece<'_>>> {
+pub(super) fn parse(mut text: &str) -> Result<Vec<Piece<'_>>> {
     let mut pieces = Vec::new();
     while let Some((before, after)) = text.split_once("{{") {
         let (piece, rest) = match (after.strip_prefix("{{"), after.split_once("}}")) {
@@ -30,12 +30,12 @@ pub fn parse(mut text: &str) -> Result<Vec<Piece<'_>>> {
     Ok(pieces)
 }
 
-pub fn has_variable(text: &str) -> bool {
+pub(super) fn has_variable(text: &str) -> bool {
     parse(text).is_ok_and(|pieces| pieces.iter().any(|piece| matches!(piece, Piece::Variable(_))))
 }
 
 /// Fails unless all variables of a string are known.
-pub fn check(text: &str, known: &[&str]) -> Result<()> {
+pub(super) fn check(text: &str, known: &[&str]) -> Result<()> {
     parse(text)?.into_iter().try_for_each(|piece| match piece {
         Piece::Variable(name) if !known.contains(&name) => {
             Err(invalid!("unknown variable {name:?}: expected {}, or {{{{{{{{ for a literal {{{{", known.join(", ")))
@@ -45,11 +45,11 @@ pub fn check(text: &str, known: &[&str]) -> Result<()> {
 }
 
 /// Replaces each variable with its value. Values are not searched for variables.
-pub fn substitute(text: &str, variables: &Variables) -> Result<OsString> {
+pub(super) fn substitute(text: &str, variables: &Variables) -> Result<OsString> {
     substitute_with(text, &|name| value(name, variables).map(<[u8]>::to_vec))
 }
 
-pub fn substitute_with(text: &str, value: &dyn Fn(&str) -> Result<Vec<u8>>) -> Result<OsString> {
+pub(super) fn substitute_with(text: &str, value: &dyn Fn(&str) -> Result<Vec<u8>>) -> Result<OsString> {
     let bytes = |piece| match piece {
         Piece::Literal(text) => Ok(text.as_bytes().to_vec()),
         Piece::Variable(name) => value(name),
@@ -63,13 +63,13 @@ pub fn substitute_with(text: &str, value: &dyn Fn(&str) -> Result<Vec<u8>>) -> R
 }
 
 /// A short text can repeat a long value many times.
-pub fn check_length(bytes: usize) -> Result<()> {
+pub(super) fn check_length(bytes: usize) -> Result<()> {
     (bytes <= 64 << 10)
         .then_some(())
         .ok_or_else(|| refused!(LimitExceeded, "a text or command has at most 64 KiB with its variables"))
 }
 
-pub fn value<'a>(name: &str, variables: &'a Variables) -> Result<&'a [u8]> {
+pub(super) fn value<'a>(name: &str, variables: &'a Variables) -> Result<&'a [u8]> {
     let value = variables.get(name).ok_or_else(|| invalid!("the variable {name} has no value"))?;
     Ok(value.0.as_os_str().as_bytes())
 }

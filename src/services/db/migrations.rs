@@ -109,7 +109,7 @@ fn server(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(&table("revoked_tokens", [text("id"), bytes("hash"), number("revoked")], &["id"]))
 }
 
-pub fn table<const N: usize>(
+pub(crate) fn table<const N: usize>(
     name: &'static str,
     columns: [ColumnDef; N],
     key: &[&'static str],
@@ -124,14 +124,14 @@ pub fn table<const N: usize>(
     table.table(name).primary_key(&mut index).take()
 }
 
-pub fn text(name: &'static str) -> ColumnDef {
+pub(crate) fn text(name: &'static str) -> ColumnDef {
     ColumnDef::new(name).text().not_null().take()
 }
 
-pub fn number(name: &'static str) -> ColumnDef {
+pub(crate) fn number(name: &'static str) -> ColumnDef {
     ColumnDef::new(name).big_integer().not_null().take()
 }
 
-pub fn bytes(name: &'static str) -> ColumnDef {
+pub(crate) fn bytes(name: &'static str) -> ColumnDef {
     ColumnDef::new(name).blob().not_null().take()
 }

@@ -1,9 +1,9 @@
 //! [`Db`]: runs `sea-query` statements on the record store, which it opens and migrates on first use.
 
-pub mod migrations;
+pub(crate) mod migrations;
 mod revision;
-pub mod shared_cache;
-pub mod sharing;
+pub(crate) mod shared_cache;
+pub(crate) mod sharing;
 mod sql;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,21 +17,21 @@ use crate::clock::WallClock;
 use crate::error::{Error, Result, refused};
 use crate::host::Host;
 
-pub use revision::{Revision, Stamp};
-pub use sql::{Fields, Sql, column, from_json, select, to_json};
+pub(crate) use revision::{Revision, Stamp};
+pub(crate) use sql::{Fields, Sql, column, from_json, select, to_json};
 
 /// How often a transaction is tried while it conflicts with those of other nodes.
 const ATTEMPTS: u32 = 50;
 
 /// The services' database.
-pub struct Db {
+pub(crate) struct Db {
     host: Arc<dyn Host>,
     migrated: OnceLock<Arc<dyn RecordStore>>,
     is_used: AtomicBool,
 }
 
 impl Db {
-    pub fn new(host: Arc<dyn Host>) -> Db {
+    pub(crate) fn new(host: Arc<dyn Host>) -> Db {
         Db { host, migrated: OnceLock::new(), is_used: AtomicBool::new(false) }
     }
 
@@ -48,31 +48,31 @@ impl Db {
         Ok(&**self.migrated.get_or_init(|| store))
     }
 
-    pub fn clock(&self) -> WallClock<'_> {
+    pub(crate) fn clock(&self) -> WallClock<'_> {
         WallClock(self.host.clock())
     }
 
     /// Whether anything has needed the store yet.
-    pub fn is_used(&self) -> bool {
+    pub(crate) fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Relaxed)
     }
 
-    pub fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<String> {
         self.migrated.get().map_or_else(Vec::new, |store| store.warnings())
     }
 
     /// Gives the space of deleted rows back to the disk, if that is worth its cost.
-    pub fn shrink(&self) -> Result<()> {
+    pub(crate) fn shrink(&self) -> Result<()> {
         self.store()?.shrink().map_err(Error::Store)
     }
 
     /// For queries outside a transaction.
-    pub fn read(&self) -> Result<Sql<'_>> {
+    pub(crate) fn read(&self) -> Result<Sql<'_>> {
         Ok(Sql::reading(self.store()?, self.clock()))
     }
 
     /// Runs `work` in a serializable transaction, possibly more than once.
-    pub fn transact<T>(&self, mut work: impl FnMut(&mut Sql<'_>) -> Result<T>) -> Result<T> {
+    pub(crate) fn transact<T>(&self, mut work: impl FnMut(&mut Sql<'_>) -> Result<T>) -> Result<T> {
         transact(self.store()?, self.clock(), &mut work)
     }
 }

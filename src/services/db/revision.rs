@@ -21,23 +21,23 @@ const INCARNATION: &str = "concat_ws(' ', counters.xmin, extract(epoch FROM pg_p
 
 /// The stored revision, and what tells it from the same number before the database was restored.
 #[derive(PartialEq, Eq, Default)]
-pub struct Stamp {
+pub(crate) struct Stamp {
     pub revision: u64,
     /// Empty for SQLite, which is restored only while its daemon is stopped.
     pub incarnation: String,
 }
 
 impl Stamp {
-    pub fn query(sql: &Sql<'_>) -> SelectStatement {
+    pub(super) fn query(sql: &Sql<'_>) -> SelectStatement {
         let incarnation = if sql.dialect() == Dialect::Postgres { INCARNATION } else { "''" };
         select("counters", &["value"]).expr(Expr::cust(incarnation)).and_where(column("name").eq(COUNTER)).take()
     }
 
-    pub fn parse(row: &mut Fields) -> Result<Stamp> {
+    pub(super) fn parse(row: &mut Fields) -> Result<Stamp> {
         Ok(Stamp { revision: row.count()?, incarnation: row.text()? })
     }
 
-    pub fn read(sql: &mut Sql<'_>) -> Result<Stamp> {
+    pub(crate) fn read(sql: &mut Sql<'_>) -> Result<Stamp> {
         let query = Stamp::query(sql);
         Ok(sql.row(&query, Stamp::parse)?.unwrap_or_default())
     }
@@ -61,7 +61,7 @@ impl Numbering {
 }
 
 /// Reads and advances the revision.
-pub struct Revision {
+pub(crate) struct Revision {
     db: Arc<Db>,
     bus: Arc<EventBus>,
     seen: RwLock<Option<Seen>>,
@@ -78,12 +78,12 @@ struct Seen {
 }
 
 impl Revision {
-    pub fn new(db: Arc<Db>, bus: Arc<EventBus>) -> Revision {
+    pub(crate) fn new(db: Arc<Db>, bus: Arc<EventBus>) -> Revision {
         Revision { db, bus, seen: RwLock::default(), asking: Mutex::default() }
     }
 
     /// Returns this process's number for the current revision, or fails if the store cannot confirm it.
-    pub fn current(&self) -> Result<u64> {
+    pub(crate) fn current(&self) -> Result<u64> {
         self.fresh().unwrap_or_else(|| {
             let mut numbering = self.asking.lock();
             self.fresh().unwrap_or_else(|| self.ask(&mut numbering))
@@ -91,7 +91,7 @@ impl Revision {
     }
 
     /// Runs a transaction that changes rights. It is in effect on this node when this returns.
-    pub fn change<T>(&self, mut work: impl FnMut(&mut Sql<'_>) -> Result<T>) -> Result<T> {
+    pub(crate) fn change<T>(&self, mut work: impl FnMut(&mut Sql<'_>) -> Result<T>) -> Result<T> {
         let result = self.db.transact(|sql| {
             let next = sql.counter(COUNTER)?.unwrap_or(0) + 1;
             sql.set_counter(COUNTER, next)?;

@@ -24,7 +24,7 @@ const MAX_RUN_TIME: Duration = Duration::from_secs(2);
 
 /// What a member says of its record store. The default stands for one that says nothing.
 #[derive(PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Announcement {
+pub(crate) struct Announcement {
     /// `None` for SQLite, which no other node can use.
     pub database: Option<u64>,
     pub has_users: bool,
@@ -32,7 +32,7 @@ pub struct Announcement {
 
 impl Announcement {
     /// This node's. It creates no database for a volume that has used no service.
-    pub fn own(host: &dyn Host, db: &Db) -> Result<Announcement> {
+    pub(crate) fn own(host: &dyn Host, db: &Db) -> Result<Announcement> {
         if !host.has_records() {
             return Ok(Announcement::default());
         }
@@ -42,17 +42,17 @@ impl Announcement {
         Ok(Announcement { database, has_users })
     }
 
-    pub fn of(member: &ZoneMember, zone: &dyn Zone) -> Result<Announcement> {
+    pub(crate) fn of(member: &ZoneMember, zone: &dyn Zone) -> Result<Announcement> {
         let stored = read(zone, |state| state.get(Table::Sys, &keys::sys(&member.record_store_key)))?;
         Ok(stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default())
     }
 
-    pub fn is_shared_with(&self, other: &Announcement) -> bool {
+    pub(crate) fn is_shared_with(&self, other: &Announcement) -> bool {
         self.database.is_some() && self.database == other.database
     }
 
     /// Makes this the node's announcement in a zone, unless it is already.
-    pub fn publish(&self, host: &dyn Host, index: ZoneIndex) -> Result<()> {
+    pub(crate) fn publish(&self, host: &dyn Host, index: ZoneIndex) -> Result<()> {
         let zone = host.fs().router().zone(index)?;
         let Some(here) = host.zone_members(index).into_iter().find(|member| member.is_here) else { return Ok(()) };
         if zone.is_offline() || host.fs().is_read_only() || Announcement::of(&here, &*zone)? == *self {
@@ -78,14 +78,14 @@ fn database_id(db: &Db) -> Result<u64> {
 
 /// Keeps this node's announcements current, for a background thread.
 #[derive(Default)]
-pub struct Announcer {
+pub(crate) struct Announcer {
     last_run: Option<Instant>,
     /// Where the next run begins in the list of zones.
     next_zone: usize,
 }
 
 impl Announcer {
-    pub fn run_if_due(&mut self, host: &dyn Host, db: &Db, stop: &Stop) {
+    pub(crate) fn run_if_due(&mut self, host: &dyn Host, db: &Db, stop: &Stop) {
         if self.last_run.is_some_and(|at| at.elapsed() < ANNOUNCE_INTERVAL) {
             return;
         }

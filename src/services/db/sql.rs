@@ -18,7 +18,7 @@ const INSERT_ROWS: usize = 64;
 type Name = &'static str;
 
 /// A transaction, or the store itself for queries.
-pub struct Sql<'a> {
+pub(crate) struct Sql<'a> {
     target: Target<'a>,
     dialect: Dialect,
     clock: WallClock<'a>,
@@ -30,11 +30,11 @@ enum Target<'a> {
 }
 
 /// Starts a query.
-pub fn select(table: Name, columns: &[Name]) -> SelectStatement {
+pub(crate) fn select(table: Name, columns: &[Name]) -> SelectStatement {
     Query::select().columns(columns.iter().copied()).from(table).take()
 }
 
-pub fn column(name: Name) -> Expr {
+pub(crate) fn column(name: Name) -> Expr {
     Expr::col(name)
 }
 
@@ -52,16 +52,20 @@ impl<'a> Sql<'a> {
     }
 
     /// The clock for the times in records.
-    pub fn clock(&self) -> WallClock<'a> {
+    pub(crate) fn clock(&self) -> WallClock<'a> {
         self.clock
     }
 
-    pub fn dialect(&self) -> Dialect {
+    pub(crate) fn dialect(&self) -> Dialect {
         self.dialect
     }
 
     /// Runs a query, and parses each row.
-    pub fn rows<T>(&mut self, query: &SelectStatement, parse: impl Fn(&mut Fields) -> Result<T>) -> Result<Vec<T>> {
+    pub(crate) fn rows<T>(
+        &mut self,
+        query: &SelectStatement,
+        parse: impl Fn(&mut Fields) -> Result<T>,
+    ) -> Result<Vec<T>> {
         let (text, values) = self.render(query)?;
         let rows = match &mut self.target {
             Target::Store(store) => store.query(&text, &values),
@@ -71,17 +75,21 @@ impl<'a> Sql<'a> {
     }
 
     /// Runs a query that has at most one row.
-    pub fn row<T>(&mut self, query: &SelectStatement, parse: impl Fn(&mut Fields) -> Result<T>) -> Result<Option<T>> {
+    pub(crate) fn row<T>(
+        &mut self,
+        query: &SelectStatement,
+        parse: impl Fn(&mut Fields) -> Result<T>,
+    ) -> Result<Option<T>> {
         self.rows(query, parse).map(|mut rows| rows.pop())
     }
 
     /// Runs a change, and returns the number of rows that it affected.
-    pub fn run(&mut self, statement: &impl QueryStatementWriter) -> Result<u64> {
+    pub(crate) fn run(&mut self, statement: &impl QueryStatementWriter) -> Result<u64> {
         let (text, values) = self.render(statement)?;
         self.execute(&text, &values)
     }
 
-    pub fn define(&mut self, statement: &impl SchemaStatementBuilder) -> Result<()> {
+    pub(crate) fn define(&mut self, statement: &impl SchemaStatementBuilder) -> Result<()> {
         let text = match self.dialect {
             Dialect::Sqlite => statement.build(SqliteQueryBuilder),
             Dialect::Postgres => statement.build(PostgresQueryBuilder),
@@ -89,32 +97,38 @@ impl<'a> Sql<'a> {
         self.execute(&text, &[]).map(drop)
     }
 
-    pub fn insert(&mut self, table: Name, columns: &[Name], rows: Vec<Vec<sea_query::Value>>) -> Result<()> {
+    pub(crate) fn insert(&mut self, table: Name, columns: &[Name], rows: Vec<Vec<sea_query::Value>>) -> Result<()> {
         self.insert_rows(table, columns, rows, None)
     }
 
     /// Inserts rows, or replaces those that have the same first `keys` columns.
-    pub fn put(&mut self, table: Name, columns: &[Name], keys: usize, rows: Vec<Vec<sea_query::Value>>) -> Result<()> {
+    pub(crate) fn put(
+        &mut self,
+        table: Name,
+        columns: &[Name],
+        keys: usize,
+        rows: Vec<Vec<sea_query::Value>>,
+    ) -> Result<()> {
         let (keys, others) = columns.split_at(keys);
         let mut replace = OnConflict::columns(keys.iter().copied());
         replace.update_columns(others.iter().copied());
         self.insert_rows(table, columns, rows, Some(replace))
     }
 
-    pub fn delete(&mut self, table: Name, condition: Expr) -> Result<u64> {
+    pub(crate) fn delete(&mut self, table: Name, condition: Expr) -> Result<u64> {
         self.run(Query::delete().from_table(table).and_where(condition))
     }
 
     /// Returns a named number.
-    pub fn counter(&mut self, name: &str) -> Result<Option<u64>> {
+    pub(crate) fn counter(&mut self, name: &str) -> Result<Option<u64>> {
         self.row(select("counters", &["value"]).and_where(column("name").eq(name)), Fields::count)
     }
 
-    pub fn set_counter(&mut self, name: &str, value: u64) -> Result<()> {
+    pub(crate) fn set_counter(&mut self, name: &str, value: u64) -> Result<()> {
         self.put("counters", &["name", "value"], 1, vec![vec![name.into(), value.into()]])
     }
 
-    pub fn remove_counter(&mut self, name: &str) -> Result<()> {
+    pub(crate) fn remove_counter(&mut self, name: &str) -> Result<()> {
         self.delete("counters", column("name").eq(name)).map(drop)
     }
 
@@ -182,47 +196,47 @@ fn parameter(value: sea_query::Value) -> Result<Value> {
 }
 
 /// The remaining columns of a row.
-pub struct Fields(std::vec::IntoIter<Value>);
+pub(crate) struct Fields(std::vec::IntoIter<Value>);
 
 impl Fields {
-    pub fn int(&mut self) -> Result<i64> {
+    pub(crate) fn int(&mut self) -> Result<i64> {
         match self.0.next() {
             Some(Value::Integer(number)) => Ok(number),
             _ => Err(malformed("a column that should be a number")),
         }
     }
 
-    pub fn count(&mut self) -> Result<u64> {
+    pub(crate) fn count(&mut self) -> Result<u64> {
         self.int()?.try_into().map_err(|_| malformed("a negative count"))
     }
 
-    pub fn real(&mut self) -> Result<f64> {
+    pub(crate) fn real(&mut self) -> Result<f64> {
         match self.0.next() {
             Some(Value::Real(number)) => Ok(number),
             _ => Err(malformed("a column that should be a real number")),
         }
     }
 
-    pub fn text(&mut self) -> Result<String> {
+    pub(crate) fn text(&mut self) -> Result<String> {
         match self.0.next() {
             Some(Value::Text(text)) => Ok(text),
             _ => Err(malformed("a column that should be text")),
         }
     }
 
-    pub fn bytes(&mut self) -> Result<Vec<u8>> {
+    pub(crate) fn bytes(&mut self) -> Result<Vec<u8>> {
         match self.0.next() {
             Some(Value::Blob(bytes)) => Ok(bytes),
             _ => Err(malformed("a column that should be bytes")),
         }
     }
 
-    pub fn json<T: DeserializeOwned>(&mut self) -> Result<T> {
+    pub(crate) fn json<T: DeserializeOwned>(&mut self) -> Result<T> {
         from_json(&self.text()?)
     }
 
     /// Reads a column that may be NULL.
-    pub fn optional<T>(&mut self, read: impl FnOnce(&mut Fields) -> Result<T>) -> Result<Option<T>> {
+    pub(crate) fn optional<T>(&mut self, read: impl FnOnce(&mut Fields) -> Result<T>) -> Result<Option<T>> {
         if self.0.as_slice().first() != Some(&Value::Null) {
             return read(self).map(Some);
         }
@@ -231,11 +245,11 @@ impl Fields {
     }
 }
 
-pub fn to_json(value: &impl Serialize) -> Result<String> {
+pub(crate) fn to_json(value: &impl Serialize) -> Result<String> {
     serde_json::to_string(value).map_err(|error| malformed(&error.to_string()))
 }
 
-pub fn from_json<T: DeserializeOwned>(text: &str) -> Result<T> {
+pub(crate) fn from_json<T: DeserializeOwned>(text: &str) -> Result<T> {
     serde_json::from_slice(text.as_bytes()).map_err(|error| malformed(&error.to_string()))
 }
 

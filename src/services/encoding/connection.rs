@@ -16,7 +16,7 @@ const NO_RULE: &str = "not allowed";
 const NO_SECRET: &str = "no secret";
 
 /// The condition that selects the stored events of denied connections.
-pub fn is_denied_connection() -> Expr {
+pub(crate) fn is_denied_connection() -> Expr {
     column("op").eq(Connection::OP).and(column("detail").like(format!("{}%", Connection::DENIED)))
 }
 
@@ -32,10 +32,10 @@ impl Event {
 
 impl Connection {
     /// Starts the detail of an attempt that was denied.
-    pub const DENIED: &str = "denied ";
+    const DENIED: &str = "denied ";
 
     /// The operation of a request to a host with a secret.
-    pub const REQUEST_OP: &str = "request";
+    pub(crate) const REQUEST_OP: &str = "request";
 
     /// Whether it is a request to a host with a secret.
     pub fn is_request(&self) -> bool {
@@ -43,7 +43,7 @@ impl Connection {
     }
 
     /// The operation of its event.
-    pub fn op(&self) -> &'static str {
+    pub(crate) fn op(&self) -> &'static str {
         if self.is_request() { Connection::REQUEST_OP } else { Connection::OP }
     }
 
@@ -53,7 +53,7 @@ impl Connection {
     }
 
     /// Reads the detail of an event.
-    pub fn parse(detail: &str) -> Option<Connection> {
+    fn parse(detail: &str) -> Option<Connection> {
         let (verb, rest) = detail.split_once(' ')?;
         let (target, rest) = rest.split_once(", ")?;
         let mut connection = match target.rsplit_once(':') {

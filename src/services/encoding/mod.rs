@@ -8,5 +8,5 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
-pub use connection::is_denied_connection;
-pub use rules::{StoredLimits, StoredScope, UnknownRule, is_containment};
+pub(crate) use connection::is_denied_connection;
+pub(crate) use rules::{StoredLimits, StoredScope, UnknownRule, is_containment};

@@ -54,7 +54,7 @@ impl Entry {
 }
 
 /// Whether a [`Launch`] would take the name of a program for rules.
-pub fn is_containment(program: &RawPath) -> bool {
+pub(crate) fn is_containment(program: &RawPath) -> bool {
     program.0.to_str().is_some_and(|text| text.starts_with(CONTAINMENT_PREFIX))
 }
 
@@ -88,7 +88,7 @@ fn encode_entries(protects_git: bool, containment: &[Containment], unknown: &[Un
 /// A [`Scope`] as requests and records have it, with its other rules as entries of `read_only`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct StoredScope {
+pub(crate) struct StoredScope {
     read: Vec<RawPath>,
     write: Vec<RawPath>,
     hide: Vec<String>,
@@ -99,7 +99,7 @@ impl From<Scope> for StoredScope {
     fn from(scope: Scope) -> StoredScope {
         let Scope { read, write, hide, mut read_only, protects_git, containment, holding, unknown } = scope;
         read_only.extend(encode_entries(protects_git, &containment, &unknown));
-        if holding != Holding::default() {
+        if *holding != Holding::default() {
             read_only.push(format!("{HOLDING_PREFIX}{}", serde_json::to_string(&holding).unwrap_or_default()));
         }
         StoredScope { read, write, hide, read_only }
@@ -116,7 +116,7 @@ impl From<StoredScope> for Scope {
                     Entry::Pattern => scope.read_only.push(text),
                     Entry::ProtectGit => scope.protects_git = true,
                     Entry::Containment(containment) => scope.containment.push(containment),
-                    Entry::Holding(holding) => scope.holding = holding,
+                    Entry::Holding(holding) => *scope.holding = holding,
                     Entry::Unknown(rule) => scope.unknown.push(rule),
                 }
             }
@@ -127,7 +127,7 @@ impl From<StoredScope> for Scope {
 
 impl Launch {
     /// Adds network rules and resource limits.
-    pub fn contain(&mut self, all: &[Containment]) {
+    pub(crate) fn contain(&mut self, all: &[Containment]) {
         self.argv.splice(..0, all.iter().map(|one| RawPath(encode_containment(one).into())));
     }
 
@@ -145,7 +145,7 @@ impl Launch {
 
 /// [`Limits`] as records have them, with each entry as the pattern of a rule.
 #[derive(Serialize, Deserialize)]
-pub struct StoredLimits {
+pub(crate) struct StoredLimits {
     given: Scope,
     anchors: Vec<Anchor>,
     rules: Vec<Rule>,
@@ -165,7 +165,8 @@ impl From<StoredLimits> for Limits {
     fn from(stored: StoredLimits) -> Limits {
         let StoredLimits { given, anchors, rules } = stored;
         let given_patterns = [&given.hide[..], &given.read_only].concat();
-        let mut limits = Limits { holding: given.holding.clone(), given, given_patterns, anchors, ..Limits::default() };
+        let mut limits =
+            Limits { holding: (*given.holding).clone(), given, given_patterns, anchors, ..Limits::default() };
         // The rules decide, not `given`: a run also has the `--protect-git` of its agent.
         for rule in rules {
             match Entry::decode(&rule.pattern, rule.hides) {

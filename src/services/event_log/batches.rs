@@ -26,7 +26,7 @@ const HEADER_BYTES: usize = 8;
 
 /// An event as it is stored. The order of the fields is part of the format.
 #[derive(Serialize, Deserialize)]
-pub struct Batched<Entry = JournalEntry> {
+pub(crate) struct Batched<Entry = JournalEntry> {
     /// It counts up from a random start in each batch, so a cursor never fits a later one.
     pub number: u64,
     /// The journal's entries below this number come before it.
@@ -36,13 +36,13 @@ pub struct Batched<Entry = JournalEntry> {
 
 /// A batch that takes no more events.
 #[derive(Clone, Copy)]
-pub struct Sealed {
+pub(crate) struct Sealed {
     pub name: &'static str,
     count: u64,
 }
 
 /// The content of a batch.
-pub struct Contents {
+pub(crate) struct Contents {
     pub events: Vec<Batched>,
     /// It ends in bytes that are no event, as a power cut leaves them.
     pub is_torn: bool,
@@ -64,13 +64,13 @@ struct State {
     sealed: VecDeque<Sealed>,
 }
 
-pub struct Batches {
+pub(crate) struct Batches {
     dir: PathBuf,
     state: Mutex<State>,
 }
 
 impl Batches {
-    pub fn new(dir: PathBuf) -> Batches {
+    pub(super) fn new(dir: PathBuf) -> Batches {
         Batches { dir, state: Mutex::default() }
     }
 
@@ -102,14 +102,14 @@ impl Batches {
     }
 
     /// The number of events in all batches.
-    pub fn waiting(&self) -> u64 {
+    pub(super) fn waiting(&self) -> u64 {
         let state = self.state.lock();
         let collected = state.collecting.as_ref().map_or(0, |batch| batch.count);
         collected + state.sealed.iter().map(|batch| batch.count).sum::<u64>()
     }
 
     /// Adds an event. Returns `false` if the batches are full.
-    pub fn add(&self, entry: &JournalEntry, position: u64) -> Result<bool> {
+    pub(super) fn add(&self, entry: &JournalEntry, position: u64) -> Result<bool> {
         let mut state = self.recovered()?;
         if state.collecting.is_none()
             && let Some(name) = FILES.into_iter().find(|name| state.sealed.iter().all(|batch| batch.name != *name))
@@ -135,18 +135,18 @@ impl Batches {
     }
 
     /// Has further events go to the next batch.
-    pub fn seal(&self) {
+    pub(super) fn seal(&self) {
         let mut state = self.state.lock();
         if let Some(Collecting { name, count, .. }) = state.collecting.take() {
             state.sealed.push_back(Sealed { name, count });
         }
     }
 
-    pub fn oldest_sealed(&self) -> Result<Option<Sealed>> {
+    pub(super) fn oldest_sealed(&self) -> Result<Option<Sealed>> {
         Ok(self.recovered()?.sealed.front().copied())
     }
 
-    pub fn read(&self, name: &str) -> Result<Contents> {
+    pub(super) fn read(&self, name: &str) -> Result<Contents> {
         let bytes = match std::fs::read(self.dir.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read.map_err(|error| self.failure("read", name, &error))?,
@@ -157,14 +157,14 @@ impl Batches {
     }
 
     /// Frees a sealed batch whose events are in the record store.
-    pub fn clear(&self, name: &str) -> Result<()> {
+    pub(super) fn clear(&self, name: &str) -> Result<()> {
         self.open(name).and_then(|file| file.set_len(0)).map_err(|error| self.failure("truncate", name, &error))?;
         self.state.lock().sealed.retain(|batch| batch.name != name);
         Ok(())
     }
 
     /// Makes the events durable that have to go on waiting.
-    pub fn sync(&self) {
+    pub(super) fn sync(&self) {
         if self.waiting() == 0 {
             return;
         }

@@ -16,7 +16,7 @@ use crate::tree::Tree;
 use crate::util::hex;
 
 /// Pairs each event of a page with its facts.
-pub fn with_facts(rows: Vec<Stored>, tree: &Tree) -> impl Iterator<Item = (Stored, EventFacts)> + use<> {
+pub(super) fn with_facts(rows: Vec<Stored>, tree: &Tree) -> impl Iterator<Item = (Stored, EventFacts)> + use<> {
     let facts = decode(&rows, &|row| link_target(row, tree));
     rows.into_iter().zip(facts)
 }
@@ -38,7 +38,7 @@ fn decode(rows: &[Stored], link_target: &dyn Fn(&Stored) -> Option<String>) -> V
 /// Returns the target of an event's live link as its detail would have it. A link's target never changes.
 fn link_target(row: &Stored, tree: &Tree) -> Option<String> {
     let mut zones = tree.fs().router().zones().into_iter();
-    let (_, zone) = zones.find(|(_, zone)| row.branch.is_empty() && hex(&zone.info().id) == row.zone)?;
+    let (_, zone) = zones.find(|(_, zone)| row.branch.is_empty() && hex(zone.info().id) == row.zone)?;
     let target = read(&*zone, |state| state.get(Table::Symlink, &keys::ino(Ino(row.ino)))).ok()??;
     Some(String::from_utf8_lossy(&target).replace('\0', "\u{fffd}"))
 }

@@ -16,7 +16,7 @@ use crate::util::hex;
 const LAST: &str = "log_last";
 const REMOVED: &str = "log_removed";
 /// Events per query of a long scan.
-pub const PAGE: u64 = 2000;
+pub(super) const PAGE: u64 = 2000;
 /// The most problems that a verification reports.
 const MAX_PROBLEMS: usize = 100;
 
@@ -40,7 +40,7 @@ const COLUMNS: [&str; 15] = [
 
 /// An event as it is stored. Empty and zero stand for none. The order of the fields is part of the hash.
 #[derive(Clone, Default, Serialize)]
-pub struct Stored {
+pub(crate) struct Stored {
     pub seq: u64,
     pub node: String,
     pub time_ns: i64,
@@ -66,11 +66,11 @@ pub struct Stored {
 
 impl Stored {
     /// Selects a page of the events after `after`, in order.
-    pub fn after(after: u64) -> SelectStatement {
+    pub(super) fn after(after: u64) -> SelectStatement {
         select("events", &COLUMNS).and_where(column("seq").gt(after)).order_by("seq", Order::Asc).limit(PAGE).take()
     }
 
-    pub fn parse(row: &mut Fields) -> Result<Stored> {
+    pub(super) fn parse(row: &mut Fields) -> Result<Stored> {
         Ok(Stored {
             seq: row.count()?,
             node: row.text()?,
@@ -136,17 +136,17 @@ fn put_chains(sql: &mut Sql<'_>, chains: impl IntoIterator<Item = (String, Chain
 }
 
 /// The sequence number of the last event. Numbers have no holes, and are committed in order.
-pub fn end(sql: &mut Sql<'_>) -> Result<u64> {
+pub(crate) fn end(sql: &mut Sql<'_>) -> Result<u64> {
     Ok(sql.counter(LAST)?.unwrap_or(0))
 }
 
 /// The sequence number of the last event that retention has removed.
-pub fn removed(sql: &mut Sql<'_>) -> Result<u64> {
+pub(super) fn removed(sql: &mut Sql<'_>) -> Result<u64> {
     Ok(sql.counter(REMOVED)?.unwrap_or(0))
 }
 
 /// Numbers events, and adds them to the chain of `node`.
-pub fn append(sql: &mut Sql<'_>, node: &str, events: Vec<Stored>) -> Result<()> {
+pub(super) fn append(sql: &mut Sql<'_>, node: &str, events: Vec<Stored>) -> Result<()> {
     let last = end(sql)?;
     // First, so that of two nodes that append at once, one gets a conflict and not a duplicate key.
     sql.set_counter(LAST, last + events.len() as u64)?;
@@ -166,7 +166,7 @@ pub fn append(sql: &mut Sql<'_>, node: &str, events: Vec<Stored>) -> Result<()> 
 }
 
 /// Checks that no event has been changed, removed or inserted.
-pub fn verify(db: &Db) -> Result<Verification> {
+pub(super) fn verify(db: &Db) -> Result<Verification> {
     let (mut at, last, mut chains) = db.transact(|sql| Ok((removed(sql)?, end(sql)?, chains(sql)?)))?;
     let (mut report, mut sql, first) = (Verification::default(), db.read()?, at);
     while at < last && report.problems.len() < MAX_PROBLEMS {
@@ -202,7 +202,7 @@ pub fn verify(db: &Db) -> Result<Verification> {
 
 /// Returns the number of the first event that happened at `since_ns` or later. It reads only such events, whose times
 /// need not be in the order of their numbers.
-pub fn first_since(sql: &mut Sql<'_>, since_ns: i64) -> Result<Option<u64>> {
+pub(super) fn first_since(sql: &mut Sql<'_>, since_ns: i64) -> Result<Option<u64>> {
     // For the plain column, databases walk the primary key from its start until an event matches.
     let first = sea_query::Func::min(column("seq").add(0_i64));
     let query = select("events", &[]).expr(first).and_where(column("time_ns").gte(since_ns)).take();
@@ -210,16 +210,16 @@ pub fn first_since(sql: &mut Sql<'_>, since_ns: i64) -> Result<Option<u64>> {
 }
 
 /// Keeps retention from removing the events after `seq`, until `expires`.
-pub fn hold(sql: &mut Sql<'_>, name: &str, seq: u64, expires: i64) -> Result<()> {
+pub(crate) fn hold(sql: &mut Sql<'_>, name: &str, seq: u64, expires: i64) -> Result<()> {
     sql.put("log_holds", &["name", "seq", "expires"], 1, vec![vec![name.into(), seq.into(), expires.into()]])
 }
 
-pub fn release(sql: &mut Sql<'_>, name: &str) -> Result<()> {
+pub(crate) fn release(sql: &mut Sql<'_>, name: &str) -> Result<()> {
     sql.delete("log_holds", column("name").eq(name)).map(drop)
 }
 
 /// Removes a page of the oldest events, as far as they are older than `before_ns`. Returns whether there may be more.
-pub fn remove_old(sql: &mut Sql<'_>, before_ns: i64) -> Result<bool> {
+pub(super) fn remove_old(sql: &mut Sql<'_>, before_ns: i64) -> Result<bool> {
     let now_sec = sql.clock().now_sec();
     sql.delete("log_holds", column("expires").lt(now_sec))?;
     let held = sql.row(select("log_holds", &["seq"]).order_by("seq", Order::Asc).limit(1), Fields::count)?;

@@ -26,7 +26,7 @@ use crate::util::hex;
 ///
 /// - only committed changes are reported, so no leader change or power loss takes one back;
 /// - `changes` and `visit_changes` fail if a gap or retention has left the answer incomplete.
-pub trait ChangeHistory: Send + Sync {
+pub(crate) trait ChangeHistory: Send + Sync {
     /// Copies all that this node has applied of one zone, and lets the zone delete it.
     fn copy_zone(&self, index: ZoneIndex) -> Result<()>;
     /// Returns a number that no later entry of a zone's journal is below.
@@ -228,7 +228,7 @@ impl AuditLog {
 
 /// A run, and where its changes in one zone begin.
 #[derive(Clone, Copy)]
-pub struct LoggedRun<'a> {
+pub(crate) struct LoggedRun<'a> {
     pub zone: &'a [u8; 16],
     /// All its events follow this one.
     pub after_event: u64,
@@ -265,7 +265,7 @@ fn journal_entry(event: Stored) -> JournalEntry {
 }
 
 /// The detail of the changes that undo a run.
-pub fn undo_detail(agent: &str, generation: u64) -> String {
+pub(crate) fn undo_detail(agent: &str, generation: u64) -> String {
     format!("undo agent:{agent} run {generation}")
 }
 

@@ -51,18 +51,18 @@ pub(super) struct Source {
 
 impl Source {
     fn blank_event(&self) -> Stored {
-        Stored { zone: hex(&self.zone.info().id), principal: Principal::Owner.to_string(), ..Stored::default() }
+        Stored { zone: hex(self.zone.info().id), principal: Principal::Owner.to_string(), ..Stored::default() }
     }
 
     /// Reads what no leader change can take back.
-    pub fn committed<T>(&self, query: impl Fn(&dyn MetaRead) -> nexus_kernel::Result<T>) -> Result<T> {
+    pub(super) fn committed<T>(&self, query: impl Fn(&dyn MetaRead) -> nexus_kernel::Result<T>) -> Result<T> {
         let mut found = None;
         self.zone.read_committed(&mut |state| query(state).map(|result| found = Some(result)))?;
         Ok(found.ok_or(nexus_kernel::Error::Stale)?)
     }
 
     /// Lets the zone delete the entries below `end`. A replicated zone keeps some for members that have their own log.
-    pub fn acknowledge(&self, end: u64) -> Result<()> {
+    pub(super) fn acknowledge(&self, end: u64) -> Result<()> {
         loop {
             let state = self.committed(journal_state)?;
             let keep = if self.zone.is_replicated() { state.capacity / 4 } else { 0 };
@@ -83,7 +83,7 @@ impl AuditLog {
     fn sources(&self) -> Vec<Source> {
         let router = self.host.fs().router();
         let zones = router.zones().into_iter().map(|(index, zone)| {
-            let key = format!("journal:{}", hex(&zone.info().id));
+            let key = format!("journal:{}", hex(zone.info().id));
             Source { index, zone, key, is_branch: false }
         });
         let branches = router.views().into_iter().filter_map(|(index, view)| {
@@ -360,7 +360,7 @@ fn stored_event(entry: JournalEntry, number: u64, base: &Path, blank: &Stored) -
         principal: text(principal),
         generation: generation.min(i64::MAX as u64),
         op: text(entry.op),
-        zone: entry.zone.map_or_else(|| blank.zone.clone(), |zone| hex(&zone)),
+        zone: entry.zone.map_or_else(|| blank.zone.clone(), hex),
         branch: noted_branch.unwrap_or_else(|| blank.branch.clone()),
         entry: if is_change { number } else { 0 },
         ino: entry.ino.0,

@@ -59,7 +59,7 @@ impl Dispatch for AuditLog {
 
 impl AuditLog {
     /// Returns the next events that the caller may see, up to `last_event`.
-    pub fn read_for(
+    pub(crate) fn read_for(
         &self,
         call: Call<'_>,
         filter: &LogFilter,

@@ -15,11 +15,11 @@ use crate::tree::Tree;
 use crate::util::hex;
 
 /// A subscriber's cursor. The nodes that share a record store share it.
-pub struct Feed(String);
+pub(crate) struct Feed(String);
 
 /// An event, with paths from the volume's root.
 #[derive(Clone)]
-pub struct Change {
+pub(crate) struct Change {
     pub seq: u64,
     pub time_ns: i64,
     pub principal: String,
@@ -37,7 +37,7 @@ pub struct Change {
 }
 
 /// The events after a cursor.
-pub struct FeedPage {
+pub(crate) struct FeedPage {
     /// Those about files in the zones that this node shows, and the gaps of those zones.
     pub changes: Vec<Change>,
     pub from: u64,
@@ -51,14 +51,14 @@ pub struct FeedPage {
 
 impl FeedPage {
     /// Whether it may have ended because of its size.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.to - self.from >= PAGE
     }
 
     /// Makes one `write` of the `unlink` and `create` with which a merge, restore or undo has replaced a file, since
     /// nothing was deleted. Such events have a cause and one time. Where the `create` may be beyond the page, it counts
     /// whether the path has a file now.
-    pub fn fold_replacements(&mut self, tree: &Tree) {
+    pub(crate) fn fold_replacements(&mut self, tree: &Tree) {
         let key = |change: &Change| (change.zone, change.time_ns, change.branch.clone(), change.path.clone());
         let is_patched = |change: &Change, op: &str| change.op == op && change.facts.cause.is_some();
         let keys = |op| self.changes.iter().filter(|change| is_patched(change, op)).map(key).collect::<HashSet<_>>();
@@ -79,31 +79,31 @@ impl FeedPage {
 }
 
 impl Feed {
-    pub fn new(kind: &str, name: &str) -> Feed {
+    pub(crate) fn new(kind: &str, name: &str) -> Feed {
         Feed(format!("feed:{kind}:{name}"))
     }
 
     /// Starts at the end of the log.
-    pub fn create(&self, sql: &mut Sql<'_>) -> Result<()> {
+    pub(crate) fn create(&self, sql: &mut Sql<'_>) -> Result<()> {
         chain::end(sql).and_then(|end| sql.set_counter(&self.0, end))
     }
 
-    pub fn remove(&self, sql: &mut Sql<'_>) -> Result<()> {
+    pub(crate) fn remove(&self, sql: &mut Sql<'_>) -> Result<()> {
         sql.delete("counters", column("name").eq(&self.0)).map(drop)
     }
 
     /// Returns the cursor, or `None` if the feed has been removed.
-    pub fn position(&self, sql: &mut Sql<'_>) -> Result<Option<u64>> {
+    pub(crate) fn position(&self, sql: &mut Sql<'_>) -> Result<Option<u64>> {
         sql.counter(&self.0)
     }
 
     /// Returns the next events, or `None` if there are none or the feed has been removed.
-    pub fn read(&self, sql: &mut Sql<'_>, tree: &Tree) -> Result<Option<FeedPage>> {
+    pub(crate) fn read(&self, sql: &mut Sql<'_>, tree: &Tree) -> Result<Option<FeedPage>> {
         let last = chain::end(sql)?;
         let Some(from) = sql.counter(&self.0)?.filter(|from| *from < last) else { return Ok(None) };
         let rows = sql.rows(Stored::after(from).and_where(column("seq").lte(last)), Stored::parse)?;
         let to = rows.last().filter(|_| rows.len() as u64 == PAGE).map_or(last, |row| row.seq);
-        let sites: HashMap<_, _> = tree.zone_sites()?.into_values().map(|site| (hex(&site.id), site)).collect();
+        let sites: HashMap<_, _> = tree.zone_sites()?.into_values().map(|site| (hex(site.id), site)).collect();
         let change = |(row, facts): (Stored, EventFacts)| {
             let site = sites.get(&row.zone)?;
             let place = |path: &[u8]| (!path.is_empty()).then(|| join(&site.path, path));
@@ -118,7 +118,7 @@ impl Feed {
     }
 
     /// Moves the cursor, unless another node has moved or removed it. Returns whether it did.
-    pub fn advance(&self, sql: &mut Sql<'_>, from: u64, to: u64) -> Result<bool> {
+    pub(crate) fn advance(&self, sql: &mut Sql<'_>, from: u64, to: u64) -> Result<bool> {
         let is_ours = sql.counter(&self.0)? == Some(from);
         if is_ours {
             sql.set_counter(&self.0, to)?;

@@ -4,12 +4,12 @@ mod batches;
 mod causes;
 mod chain;
 mod changes;
-pub mod closes;
+pub(crate) mod closes;
 mod copy;
 mod dispatch;
 mod feed;
 mod health;
-pub mod members;
+pub(crate) mod members;
 mod read;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -33,15 +33,15 @@ use crate::registry::{Context, Metric, Service, Trouble};
 use crate::tree::{DEFAULT_SPOOL_EVENTS, Tree};
 use crate::util::Worker;
 
-pub use chain::{end, hold, release};
-pub use changes::{ChangeHistory, LoggedRun, undo_detail};
-pub use feed::{Change, Feed, FeedPage};
+pub(crate) use chain::{end, hold, release};
+pub(crate) use changes::{ChangeHistory, LoggedRun, undo_detail};
+pub(crate) use feed::{Change, Feed, FeedPage};
 
 /// The detail of a change that a view has made in a zone that was offline.
-pub const OFFLINE: &str = "offline";
+pub(crate) const OFFLINE: &str = "offline";
 
 /// The counter with the seconds for which a view records no further open of a file for reading.
-pub const FOLD_READS: &str = "log_fold_reads_sec";
+pub(crate) const FOLD_READS: &str = "log_fold_reads_sec";
 
 const DEFAULT_RETENTION_SEC: u64 = 90 * 24 * 3600;
 const RETENTION: &str = "log_retention_sec";
@@ -58,7 +58,7 @@ const MAX_DETAIL: usize = 1024;
 /// - an event that was accepted reaches the record store exactly once, unless a crash takes the changes of its time too;
 /// - the events of one journal keep their order, and a `gap` event stands for any that were lost;
 /// - recording does not wait for the record store.
-pub trait EventLog: Send + Sync {
+pub(crate) trait EventLog: Send + Sync {
     /// Whether the service is loaded.
     fn is_running(&self) -> bool;
     /// Records something that is no change of a zone. It is as durable as a change, and waits in the same spool.
@@ -74,10 +74,10 @@ pub trait EventLog: Send + Sync {
 }
 
 /// A note has no field for its branch, so its target may be this and the branch's name. No path starts with it.
-pub const BRANCH_MARK: &[u8] = b"\0";
+pub(crate) const BRANCH_MARK: &[u8] = b"\0";
 
 /// Records events, and copies them to the record store.
-pub struct AuditLog {
+pub(crate) struct AuditLog {
     this: Weak<AuditLog>,
     host: Arc<dyn Host>,
     tree: Tree,
@@ -93,9 +93,9 @@ pub struct AuditLog {
 }
 
 impl AuditLog {
-    pub const NAME: &str = "event-log";
+    pub(crate) const NAME: &str = "event-log";
 
-    pub fn new(host: Arc<dyn Host>, db: Arc<Db>, bus: Arc<EventBus>) -> Arc<AuditLog> {
+    pub(crate) fn new(host: Arc<dyn Host>, db: Arc<Db>, bus: Arc<EventBus>) -> Arc<AuditLog> {
         Arc::new_cyclic(|this| AuditLog {
             this: this.clone(),
             tree: Tree::new(host.clone()),
@@ -113,7 +113,7 @@ impl AuditLog {
     }
 
     /// Stops recording. Other members of a zone that keep a log start its journal again.
-    pub fn stop_journals(&self) {
+    pub(crate) fn stop_journals(&self) {
         if let Err(error) = self.copy() {
             tracing::warn!("the last events stay in the spool until the event log is loaded again: {error}");
         }
@@ -138,7 +138,7 @@ impl AuditLog {
         if zone == ZoneIndex(0) { self.batches.as_ref() } else { None }
     }
 
-    pub fn settings(&self) -> Result<LogSettings> {
+    fn settings(&self) -> Result<LogSettings> {
         let mut sql = self.db.read()?;
         Ok(LogSettings {
             retention_sec: sql.counter(RETENTION)?.unwrap_or(DEFAULT_RETENTION_SEC),
@@ -147,7 +147,7 @@ impl AuditLog {
     }
 
     /// Changes the settings, and applies them on this node. Others follow within a minute.
-    pub fn configure(&self, retention_sec: Option<u64>, spool_events: Option<u64>) -> Result<LogSettings> {
+    fn configure(&self, retention_sec: Option<u64>, spool_events: Option<u64>) -> Result<LogSettings> {
         if retention_sec == Some(0) || spool_events.is_some_and(|events| events < MIN_SPOOL_EVENTS) {
             return Err(invalid!(
                 "the retention must be at least 1s, and the spool at least {MIN_SPOOL_EVENTS} events"

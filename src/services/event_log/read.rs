@@ -31,7 +31,7 @@ const PAGE_BYTES: usize = 1 << 20;
 type IsVisible<'a> = dyn Fn(&FileKey, &Path) -> bool + 'a;
 
 /// Which events a reader gets. Empty lists select everything.
-pub struct Selection<'a> {
+pub(crate) struct Selection<'a> {
     pub principals: Vec<String>,
     /// Further principals, each only for a time.
     pub agents: Vec<Tenure>,
@@ -70,7 +70,7 @@ fn is_grant_near(event: &Stored, dir: &Path, mounts: &MountMap) -> bool {
 
 impl AuditLog {
     /// Returns the next selected events, and waits up to `wait` if there are none.
-    pub fn read(
+    pub(super) fn read(
         &self,
         selection: &Selection<'_>,
         after: Option<u64>,
@@ -97,7 +97,7 @@ impl AuditLog {
     }
 
     /// Returns the cursor after everything that has happened on this node.
-    pub fn end(&self) -> Result<u64> {
+    pub(super) fn end(&self) -> Result<u64> {
         self.copy()?;
         chain::end(&mut self.db.read()?)
     }
@@ -133,7 +133,7 @@ impl AuditLog {
         let rows = sql.rows(&query, Stored::parse)?;
         let missed =
             after.map_or(Ok(0), |after| chain::removed(&mut sql).map(|removed| removed.saturating_sub(after)))?;
-        let sites: HashMap<_, _> = self.tree.zone_sites()?.into_values().map(|site| (hex(&site.id), site)).collect();
+        let sites: HashMap<_, _> = self.tree.zone_sites()?.into_values().map(|site| (hex(site.id), site)).collect();
         let next = rows.last().filter(|_| rows.len() as u64 == PAGE).map_or(last, |row| row.seq);
         let (mut page, mut bytes) = (EventPage { next, missed, ..EventPage::default() }, 0);
         for row in rows {
@@ -174,7 +174,7 @@ impl AuditLog {
     }
 
     /// Returns whether the log has an event of a principal.
-    pub fn mentions(&self, principal: &Principal) -> Result<bool> {
+    pub(super) fn mentions(&self, principal: &Principal) -> Result<bool> {
         self.copy()?;
         let query = Stored::after(0).and_where(column("principal").eq(principal.to_string())).limit(1).take();
         Ok(self.db.read()?.row(&query, Stored::parse)?.is_some())

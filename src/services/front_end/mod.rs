@@ -27,7 +27,7 @@ use crate::principal::Caller;
 use crate::tasks::Runner;
 
 pub use runs::UndoExtent;
-pub use workspaces::{DelegatedRights, WorkspaceCloser, WorkspaceSource, WorkspaceView, WriteRights};
+pub use workspaces::{DelegatedRights, WorkspaceSource, WorkspaceView, WriteRights};
 
 impl Services {
     /// Loads the services that admit clients and give them their views.

@@ -56,14 +56,6 @@ pub struct WorkspaceView {
     pub closer: WorkspaceCloser,
 }
 
-impl WorkspaceView {
-    /// Whether the view has the right to change anything in the branch.
-    pub fn may_write(&self) -> Result<bool> {
-        let viewpoint = self.view.session().viewpoint()?;
-        viewpoint.allows_anywhere(viewpoint.resolve(&self.path, &MountMap::identity())?.node, Action::Write)
-    }
-}
-
 /// Keeps a [`WorkspaceView`] open.
 pub struct WorkspaceCloser {
     session: Arc<ViewSession>,

@@ -15,7 +15,7 @@ const LIFETIME: Duration = Duration::from_millis(500);
 
 /// The rights that a hook's adder has today.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub(crate) enum Standing {
     Admin,
     /// It may share the hook's subtree, and the hook must learn of nothing outside that.
     Sharer,
@@ -27,7 +27,7 @@ pub enum Standing {
 }
 
 /// Why a hook does not do what it was added for.
-pub enum Lapse {
+pub(crate) enum Lapse {
     /// Its handler is not called, for this reason.
     Stopped(String),
     /// Its command is called, and still decides, but cannot see its directory, for this reason.
@@ -36,19 +36,19 @@ pub enum Lapse {
 
 impl Standing {
     /// Whether events pass the hook by.
-    pub fn is_lapsed(&self) -> bool {
+    pub(super) fn is_lapsed(&self) -> bool {
         matches!(self, Standing::Lapsed(_))
     }
 
     /// Whether its handler may be called.
-    pub fn is_callable(&self) -> bool {
+    pub(super) fn is_callable(&self) -> bool {
         matches!(self, Standing::Admin | Standing::Sharer)
     }
 }
 
 impl Hooks {
     /// Returns the standing of a hook from the table.
-    pub fn standing(&self, hook: &Hook) -> Result<Standing> {
+    pub(super) fn standing(&self, hook: &Hook) -> Result<Standing> {
         let mut cached = hook.local.standing.lock();
         if let Some((_, standing)) = cached.as_ref().filter(|(at, _)| at.elapsed() < LIFETIME) {
             return Ok(standing.clone());
@@ -58,7 +58,7 @@ impl Hooks {
     }
 
     /// Says why a hook does not do what it was added for, if it does not. `base` is its path on this node.
-    pub fn lapse(&self, hook: &Hook, base: &Path) -> Result<Option<Lapse>> {
+    pub(crate) fn lapse(&self, hook: &Hook, base: &Path) -> Result<Option<Lapse>> {
         if let Standing::Lapsed(reason) | Standing::Orphaned(reason) = self.find_standing(hook, base)? {
             return Ok(Some(Lapse::Stopped(reason)));
         }
@@ -101,7 +101,7 @@ impl Hooks {
     }
 
     /// Makes a hook an admin's. A command that had its adder's rights gets that admin's, and must still see its directory.
-    pub fn adopt(&self, name: &str, admin: &Identity) -> Result<()> {
+    pub(super) fn adopt(&self, name: &str, admin: &Identity) -> Result<()> {
         let hook = adopted(&mut self.parts.db.read()?, name, admin)?;
         if let Some(matcher) = hook.pattern.matcher(&self.parts.tree)?
             && let Some(Lapse::Blind(reason)) = self.lapse(&hook, &matcher.base)?
@@ -129,7 +129,7 @@ impl Hooks {
     }
 
     /// Whether a principal may read and share all that is or can be at a path and below it.
-    pub fn may_share(&self, principal: &Principal, path: &Path) -> Result<bool> {
+    pub(crate) fn may_share(&self, principal: &Principal, path: &Path) -> Result<bool> {
         let viewpoint = self.parts.namespaces.viewpoint(principal)?;
         let Some(top) = path.ancestors().find_map(|path| self.parts.tree.resolve(path).ok()) else { return Ok(false) };
         Ok(viewpoint.allows_everywhere(top.node, Action::Share)?

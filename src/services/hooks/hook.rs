@@ -15,7 +15,7 @@ use crate::pattern::PathPattern;
 use crate::tasks::{Confinement, Identity, Program};
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Hook {
+pub(crate) struct Hook {
     pub name: String,
     /// Tells it from an earlier hook of the same name.
     pub id: i64,
@@ -41,7 +41,7 @@ pub struct Hook {
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(clippy::large_enum_variant, reason = "there are few hooks, and they are not moved")]
-pub enum Handler {
+pub(crate) enum Handler {
     Rule(Rule),
     Command { program: Program, rights: Confinement },
     Webhook(Webhook),
@@ -49,7 +49,7 @@ pub enum Handler {
 
 /// What a [`Table`](super::Table) knows about a hook, on this node and at its revision.
 #[derive(Default)]
-pub struct Local {
+pub(crate) struct Local {
     /// The part of the pattern before the first wildcard, from the volume's root.
     pub(super) base: PathBuf,
     /// All that the filter covers.
@@ -60,16 +60,16 @@ pub struct Local {
 impl Hook {
     /// Whether the filter covers a principal: one that it names, an agent below one, or the command of a hook that acts as
     /// any of these.
-    pub fn applies_to(&self, principal: &str) -> bool {
+    pub(crate) fn applies_to(&self, principal: &str) -> bool {
         self.principals.is_empty() || self.local.principals.contains(principal)
     }
 
     /// What the audit log calls its command.
-    pub fn author(&self) -> String {
+    pub(super) fn author(&self) -> String {
         format!("hook:{}", self.name)
     }
 
-    pub fn belongs_to(&self, owner: Option<&Identity>) -> bool {
+    pub(crate) fn belongs_to(&self, owner: Option<&Identity>) -> bool {
         owner.is_none_or(|owner| *owner == self.added_by)
     }
 }

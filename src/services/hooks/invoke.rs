@@ -12,11 +12,11 @@ use crate::host::MountMap;
 use crate::tasks::{Confinement, Program, Stream, Task, Watcher};
 
 /// The longest reason that a command or webhook can give.
-pub const MAX_REASON_BYTES: usize = 4096;
+pub(super) const MAX_REASON_BYTES: usize = 4096;
 
 /// Why a handler has refused an event, or has failed.
 #[derive(PartialEq, Eq, Debug)]
-pub struct Veto(pub String);
+pub(crate) struct Veto(pub String);
 
 impl From<Error> for Veto {
     fn from(error: Error) -> Veto {
@@ -25,14 +25,14 @@ impl From<Error> for Veto {
 }
 
 /// A handler's answer.
-pub type Verdict = Result<(), Veto>;
+pub(crate) type Verdict = Result<(), Veto>;
 
 impl Hooks {
     /// Runs a hook from the table on an event whose paths start at the volume's root. Returns the reason of its veto or
     /// failure. That includes a [`Standing::Lapsed`], so callers that pass over inactive hooks must check first.
     ///
     /// `place` replaces the task and the Unix user of a command, which otherwise come from [`Hooks::task`].
-    pub fn invoke(
+    pub(super) fn invoke(
         &self,
         hook: &Hook,
         event: &HookEvent,
@@ -64,7 +64,7 @@ impl Hooks {
     }
 
     /// Returns the task and the Unix user that a hook's command has by itself.
-    pub fn task(&self, hook: &Hook, rights: &Confinement) -> Result<(Task, HostUser)> {
+    pub(super) fn task(&self, hook: &Hook, rights: &Confinement) -> Result<(Task, HostUser)> {
         let (task, (_, user)) = (self.parts.tasks.task(rights)?, self.parts.tasks.adder(&rights.added_by)?);
         Ok((Task { is_read_only: hook.phase.is_guard(), ..task }, user))
     }

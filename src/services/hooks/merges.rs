@@ -30,7 +30,7 @@ type Target = (ZoneIndex, PathBuf);
 
 /// Lets one guarded merge at a time into each directory tree.
 #[derive(Default)]
-pub struct MergeQueue {
+pub(crate) struct MergeQueue {
     busy: Mutex<Vec<Target>>,
     freed: Condvar,
 }

@@ -6,9 +6,9 @@ mod guard;
 mod hook;
 mod invoke;
 mod merges;
-pub mod observers;
+pub(crate) mod observers;
 mod rule;
-pub mod store;
+pub(crate) mod store;
 mod table;
 mod webhook;
 
@@ -18,8 +18,7 @@ use std::sync::{Arc, Weak};
 use nexus_kernel::vfs::Layer;
 use parking_lot::{Mutex, RwLock};
 
-use crate::api::hooks::HookInfo;
-pub use crate::api::hooks::{HookEvent, Phase};
+use crate::api::hooks::{HookEvent, HookInfo, Phase};
 use crate::error::Result;
 use crate::host::MountMap;
 use crate::namespaces::{Namespaces, ViewExtension};
@@ -28,25 +27,28 @@ use crate::registry::{Context, Metric, Service};
 use crate::tasks::reach::ZONE_NOT_SHOWN;
 use crate::util::Worker;
 
-pub use adder::{Lapse, Standing};
-pub use guard::{Restored, describe};
-pub use hook::{Handler, Hook};
+pub(crate) use adder::Lapse;
+use adder::Standing;
+pub use guard::Restored;
+use guard::describe;
+pub(crate) use hook::Handler;
+use hook::Hook;
 use rule::Rule;
-pub use store::create_tables;
-pub use table::{Entry, Table};
+pub(crate) use store::create_tables;
+use table::{Entry, Table};
 use webhook::Webhook;
 
-pub const NAME: &str = "hooks";
+const NAME: &str = "hooks";
 
 /// What a front end can ask of hooks.
-pub trait HookEngine {
+pub(crate) trait HookEngine {
     /// The layer that applies guards to the volume's owner, who has no view.
     fn owner_layer(&self) -> Arc<dyn Layer + Send + Sync>;
     /// Asks the guards about a restore. `plan` is called only if there are any.
     fn check_restore(&self, principal: &str, plan: &dyn Fn() -> Result<Restored>) -> Result<()>;
 }
 
-pub struct Hooks {
+pub(crate) struct Hooks {
     this: Weak<Hooks>,
     parts: Parts,
     table: RwLock<Option<table::Cached>>,
@@ -62,7 +64,7 @@ pub struct Hooks {
 }
 
 impl Hooks {
-    pub fn new(parts: Parts) -> Arc<Hooks> {
+    pub(crate) fn new(parts: Parts) -> Arc<Hooks> {
         let hooks = Arc::new_cyclic(|this| Hooks {
             this: this.clone(),
             parts,

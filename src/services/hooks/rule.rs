@@ -41,7 +41,7 @@ fn text(path: Option<&RawPath>) -> Value {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Rule {
+pub(crate) struct Rule {
     pub(super) text: String,
     /// Compiled on first use, because each revision loads all hooks again.
     #[serde(skip)]
@@ -50,7 +50,7 @@ pub struct Rule {
 
 impl Rule {
     /// Compiles a rule, and tries it on an event, since CEL finds wrong types only then.
-    pub fn new(text: &str) -> Result<Rule> {
+    pub(super) fn new(text: &str) -> Result<Rule> {
         let rule = Rule { text: text.to_owned(), compiled: Arc::default() };
         let mut sample = HookEvent::new(Phase::PreOpen, "open", "owner", "/file");
         sample.changes.push(MergedPath { status: "added".to_owned(), path: sample.path.clone(), old_path: None });

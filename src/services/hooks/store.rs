@@ -16,26 +16,26 @@ const MAX_HOOKS: usize = 1000;
 /// So that no user can take all.
 const MAX_HOOKS_OF_USER: usize = 200;
 
-pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(&table("hooks", [text("name"), text("added_by"), text("record")], &["name"]))?;
     observers::create_tables(sql)
 }
 
 /// Returns all hooks, by phase and then in the order in which they run.
-pub fn all(sql: &mut Sql<'_>) -> Result<Vec<Hook>> {
+pub(crate) fn all(sql: &mut Sql<'_>) -> Result<Vec<Hook>> {
     let mut hooks: Vec<Hook> = sql.rows(&select("hooks", &["record"]), Fields::json)?;
     hooks.sort_by_cached_key(|hook| (hook.phase, Reverse(hook.priority), hook.name.clone()));
     Ok(hooks)
 }
 
 /// Another principal's hook gets the same error as one that does not exist.
-pub fn require(sql: &mut Sql<'_>, name: &str, owner: Option<&Identity>) -> Result<Hook> {
+pub(super) fn require(sql: &mut Sql<'_>, name: &str, owner: Option<&Identity>) -> Result<Hook> {
     let found: Option<Hook> = sql.row(select("hooks", &["record"]).and_where(column("name").eq(name)), Fields::json)?;
     let found = found.filter(|hook| hook.belongs_to(owner));
     found.ok_or_else(|| refused!(NotFound, "there is no hook {name:?}").hint("`nexus-fuse hook ls` lists them"))
 }
 
-pub fn add(sql: &mut Sql<'_>, hook: &Hook, script: &Bundle) -> Result<()> {
+pub(super) fn add(sql: &mut Sql<'_>, hook: &Hook, script: &Bundle) -> Result<()> {
     let (name, adder) = (&hook.name, &hook.added_by.name);
     let others = sql.rows(&select("hooks", &["name", "added_by"]), |row| Ok((row.text()?, row.text()?)))?;
     if others.iter().any(|(other, _)| other == name) {
@@ -54,19 +54,19 @@ pub fn add(sql: &mut Sql<'_>, hook: &Hook, script: &Bundle) -> Result<()> {
     sql.insert("hooks", &["name", "added_by", "record"], vec![vec![name.into(), adder.into(), to_json(hook)?.into()]])
 }
 
-pub fn remove(sql: &mut Sql<'_>, hook: &Hook) -> Result<()> {
+pub(super) fn remove(sql: &mut Sql<'_>, hook: &Hook) -> Result<()> {
     sql.delete("hooks", column("name").eq(&hook.name))?;
     bundles::release(sql, &hook.author())
 }
 
 /// Replaces the record of a hook.
-pub fn update(sql: &mut Sql<'_>, hook: &Hook) -> Result<()> {
+pub(crate) fn update(sql: &mut Sql<'_>, hook: &Hook) -> Result<()> {
     let row = vec![hook.name.as_str().into(), hook.added_by.name.as_str().into(), to_json(hook)?.into()];
     sql.put("hooks", &["name", "added_by", "record"], 1, vec![row])
 }
 
 /// Sets [`Hook::is_left_by_admin`] on the hooks of an admin.
-pub fn mark_left(sql: &mut Sql<'_>, admin: &Identity) -> Result<()> {
+pub(crate) fn mark_left(sql: &mut Sql<'_>, admin: &Identity) -> Result<()> {
     for hook in all(sql)?.into_iter().filter(|hook| hook.added_by == *admin) {
         update(sql, &Hook { is_left_by_admin: true, ..hook })?;
     }

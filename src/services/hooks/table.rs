@@ -19,15 +19,15 @@ use crate::tree::Tree;
 const SITES_LIFETIME: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
-pub struct Table(BTreeMap<Phase, (Vec<Entry>, PathSet)>);
+pub(crate) struct Table(BTreeMap<Phase, (Vec<Entry>, PathSet)>);
 
 #[derive(Clone)]
-pub struct Entry {
+pub(crate) struct Entry {
     pub hook: Hook,
     pub matcher: PathMatcher,
 }
 
-pub struct Cached {
+pub(crate) struct Cached {
     revision: u64,
     table: Arc<Table>,
     /// Set if a hook is in another zone than the volume's own, whose path can change without a new revision.
@@ -43,19 +43,19 @@ struct Sites {
 
 impl Table {
     /// The hooks of a phase whose zones this node shows, highest priority first.
-    pub fn of(&self, phase: Phase) -> &[Entry] {
+    pub(crate) fn of(&self, phase: Phase) -> &[Entry] {
         self.0.get(&phase).map_or(&[], |(entries, _)| entries)
     }
 
     /// Whether a path can match any hook of a phase. It takes as long for many hooks as for one.
-    pub fn may_match(&self, phase: Phase, path: &Path) -> bool {
+    pub(super) fn may_match(&self, phase: Phase, path: &Path) -> bool {
         self.0.get(&phase).is_some_and(|(_, paths)| paths.may_match(path))
     }
 }
 
 impl Entry {
     /// Whether an event of the hook's phase is one for the hook.
-    pub fn concerns(&self, event: &HookEvent) -> bool {
+    pub(super) fn concerns(&self, event: &HookEvent) -> bool {
         let (path, target) = (&event.path.0, event.target.as_ref().map(|target| self.matcher.matches(&target.0)));
         self.hook.applies_to(&event.principal)
             && match event.phase {
@@ -91,7 +91,7 @@ fn layouts(tree: &Tree) -> Vec<u64> {
 
 impl Hooks {
     /// Returns the current hooks. Fails if the record store cannot confirm them.
-    pub fn table(&self) -> Result<Arc<Table>> {
+    pub(crate) fn table(&self) -> Result<Arc<Table>> {
         let (revision, tree) = (self.parts.revision.current()?, &self.parts.tree);
         let cached = || {
             let cached = self.table.read();

@@ -28,7 +28,7 @@ const MAX_REQUESTS: usize = 256;
 const POLL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Webhook {
+pub(crate) struct Webhook {
     url: String,
     key: Blob,
 }
@@ -36,7 +36,7 @@ pub struct Webhook {
 impl Webhook {
     /// Checks a URL and the content of a secret's file. Without the latter, it also returns a new secret. Errors repeat
     /// neither.
-    pub fn new(url: &str, secret: Option<&[u8]>) -> Result<(Webhook, Option<String>)> {
+    pub(super) fn new(url: &str, secret: Option<&[u8]>) -> Result<(Webhook, Option<String>)> {
         let parsed = Url::parse(url).map_err(|error| invalid!("invalid webhook URL: {error}"))?;
         let host = parsed.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let is_loopback = host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
@@ -102,10 +102,10 @@ fn failure(error: reqwest::Error) -> Veto {
 /// Sends the requests of all webhooks. Each has a thread, so that its caller can stop waiting. Each thread holds a
 /// reference, which counts them.
 #[derive(Default)]
-pub struct Poster(Arc<Mutex<Option<Client>>>);
+pub(crate) struct Poster(Arc<Mutex<Option<Client>>>);
 
 impl Poster {
-    pub fn post(
+    pub(super) fn post(
         &self,
         webhook: &Webhook,
         hook: &Hook,

@@ -20,7 +20,7 @@ use crate::tree::FileKey;
 /// A file, or a name in a directory.
 type Origin = (FileKey, Option<Vec<u8>>);
 
-pub struct Ancestors {
+pub(crate) struct Ancestors {
     origins: Vec<Origin>,
     found: Mutex<Option<Found>>,
 }
@@ -33,7 +33,7 @@ struct Found {
 }
 
 impl Ancestors {
-    pub fn new(policy: &Policy) -> Ancestors {
+    pub(super) fn new(policy: &Policy) -> Ancestors {
         let granted = policy.relations.iter().flat_map(|relations| &relations.files).map(|key| (*key, None));
         let anchors = policy.scopes.iter().flat_map(HashMap::values).flatten();
         Ancestors {
@@ -43,7 +43,7 @@ impl Ancestors {
     }
 
     /// Whether something readable is below `dir`.
-    pub fn contains(&self, view: &Viewpoint, dir: FileId) -> Result<bool> {
+    pub(super) fn contains(&self, view: &Viewpoint, dir: FileId) -> Result<bool> {
         let (changes, mut found) = (changes(view)?, self.found.lock());
         if let Some(found) = found.as_ref() {
             let witness = found.witnesses.get(&dir).and_then(|index| self.origins.get(*index));
@@ -63,7 +63,7 @@ impl Ancestors {
     }
 
     /// The places of all origins: the only ones whose rights can differ from what they inherit.
-    pub fn special_places(&self, view: &Viewpoint) -> Result<Vec<Arc<Place>>> {
+    pub(super) fn special_places(&self, view: &Viewpoint) -> Result<Vec<Arc<Place>>> {
         let all = self.origins.iter().map(|origin| places(view, origin)).collect::<Result<Vec<_>>>()?;
         Ok(all.into_iter().flatten().map(Arc::new).collect())
     }

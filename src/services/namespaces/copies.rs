@@ -8,7 +8,7 @@ const SUFFIXES: [&str; 11] =
     ["~", ".bak", ".orig", ".rej", ".save", ".swp", "___jb_tmp___", "___jb_old___", "-wal", "-shm", "-journal"];
 
 /// Returns the names that `name` may be a copy of. For most names there are none.
-pub fn originals(name: &[u8]) -> Vec<Vec<u8>> {
+pub(super) fn originals(name: &[u8]) -> Vec<Vec<u8>> {
     let mut found = direct_originals(name);
     let mut traced = 0;
     for _ in 1..MAX_GENERATIONS {
@@ -20,7 +20,7 @@ pub fn originals(name: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Returns `NAME.EXT` for `NAME.conflict-LABEL.EXT`.
-pub fn conflict_original(name: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn conflict_original(name: &[u8]) -> Option<Vec<u8>> {
     let start = name.windows(CONFLICT_TAG.len()).rposition(|part| part == CONFLICT_TAG)?;
     let (stem, tagged) = name.split_at_checked(start)?;
     let label = tagged.get(CONFLICT_TAG.len()..)?;

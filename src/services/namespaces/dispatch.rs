@@ -4,7 +4,7 @@ use super::{NamespaceManager, Namespaces, Viewpoint};
 use crate::agents::{Limits, NewRun, Survey};
 use crate::api::{Request, Response, RunInfo, Scope};
 use crate::error::{Error, Result};
-use crate::parts::{Call, Dispatch, Route, done};
+use crate::parts::{Call, Dispatch, Route};
 use crate::principal::Principal;
 use crate::tracked::Tracked;
 
@@ -49,7 +49,7 @@ pub struct StartedRun {
 }
 
 /// Starts a run. Below admin, it must be of one of the caller's agents, and in the volume's live files.
-pub fn begin_run(call: Call<'_>, start: &RunStart<'_>) -> Result<StartedRun> {
+pub(crate) fn begin_run(call: Call<'_>, start: &RunStart<'_>) -> Result<StartedRun> {
     call.load(Namespaces::NAME)?;
     if !call.caller.is_admin() && (start.tracked.is_some() || start.branch.is_some()) {
         return Err(Error::Denied("only an admin may start such a run".into()));

@@ -91,7 +91,7 @@ impl GitPlace {
 
     /// Corrects the result of [`GitPlace::descend`] by what is there. `is_directory` is false for a new name, and
     /// `has` says whether the directory has an entry.
-    pub fn refine<E>(
+    pub(super) fn refine<E>(
         self,
         is_directory: impl FnOnce() -> bool,
         has: impl Fn(&[u8]) -> Result<bool, E>,
@@ -122,12 +122,12 @@ impl GitPlace {
 }
 
 /// Whether a name is `.git`, or that of its conflict copy, which may come to replace it.
-pub fn is_dot_git(name: &[u8]) -> bool {
+pub(crate) fn is_dot_git(name: &[u8]) -> bool {
     name.starts_with(b".git") && (name == b".git" || conflict_original(name).is_some_and(|name| name == b".git"))
 }
 
 /// Whether a directory with these entries is a git directory, whatever its name.
-pub fn is_git_directory<E>(has: impl Fn(&[u8]) -> Result<bool, E>) -> Result<bool, E> {
+pub(crate) fn is_git_directory<E>(has: impl Fn(&[u8]) -> Result<bool, E>) -> Result<bool, E> {
     Ok(has(b"HEAD")? && (has(b"objects")? || has(b"commondir")?))
 }
 

@@ -26,7 +26,7 @@ const MAX_AGE: Duration = Duration::from_secs(60);
 const PAUSE_FACTOR: u32 = 20;
 
 #[derive(Default)]
-pub struct HardLinks {
+pub(crate) struct HardLinks {
     index: Mutex<Option<Index>>,
 }
 
@@ -40,7 +40,7 @@ struct Index {
 
 impl HardLinks {
     /// The most that the patterns allow under all names of a file. `top` is their state at the tracked directory.
-    pub fn allowed(&self, file: &HostFile, tree: &Tree, rules: &Rules, top: &RuleState) -> Result<Rights> {
+    pub(super) fn allowed(&self, file: &HostFile, tree: &Tree, rules: &Rules, top: &RuleState) -> Result<Rights> {
         let mut index = self.index.lock();
         if index.as_ref().is_none_or(|index| index.needs_walk(file)) {
             let started = SystemClock.now();

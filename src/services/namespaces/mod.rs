@@ -5,8 +5,8 @@ mod copies;
 mod delegation;
 mod dispatch;
 mod edits;
-pub mod git_guard;
-pub mod guard;
+pub(crate) mod git_guard;
+pub(crate) mod guard;
 mod hard_links;
 mod layer;
 mod open_files;
@@ -47,14 +47,16 @@ use crate::tracked::Tracked;
 use crate::tree::Tree;
 use crate::util::Worker;
 
-pub use dispatch::{RunStart, StartedRun, begin_run};
+pub(crate) use dispatch::begin_run;
+pub use dispatch::{RunStart, StartedRun};
 pub use edits::{Edit, EditKind, EntryName, ShownName, ViewNames};
 use policy::Policy;
 pub use rights::ViewRights;
-pub use rules::{RuleState, Rules, escape};
+pub use rules::escape;
+pub(crate) use rules::{RuleState, Rules};
 pub use saved::{SavedView, ViewState};
-pub use session::ViewSession;
-pub use viewpoint::Viewpoint;
+pub(crate) use session::ViewSession;
+pub(crate) use viewpoint::Viewpoint;
 
 /// The interval between the heartbeats of agents whose run has a view.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -66,7 +68,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// - what a principal may not read does not exist in its view, and an agent never has more rights than its owner;
 /// - an open view follows changes of rights, and denies what it cannot confirm, while a [`Viewpoint`] stays as it was;
 /// - a view stays closed once its run has ended, or a service that it needs has been unloaded.
-pub trait NamespaceManager: Send + Sync {
+pub(crate) trait NamespaceManager: Send + Sync {
     /// Returns a principal's rights as they are now.
     fn viewpoint(&self, principal: &Principal) -> Result<Viewpoint>;
     /// Returns the rights of a task on the live files, as they are now.
@@ -84,7 +86,7 @@ pub trait NamespaceManager: Send + Sync {
 }
 
 /// Opens views.
-pub struct Namespaces {
+pub(crate) struct Namespaces {
     this: Weak<Namespaces>,
     host: Arc<dyn Host>,
     db: Arc<Db>,
@@ -101,7 +103,7 @@ pub struct Namespaces {
 }
 
 /// A built-in service that has a layer in every view, also in those that are opened before it is loaded.
-pub trait ViewExtension: Send + Sync {
+pub(crate) trait ViewExtension: Send + Sync {
     fn layer(self: Arc<Self>, session: &Arc<ViewSession>) -> Option<Box<dyn Layer>>;
 
     /// A layer around all others, for a front end that serves the directory `top`.
@@ -200,7 +202,7 @@ impl View {
     }
 
     /// The network rules and resource limits of its principal, all of which apply.
-    pub fn containment(&self) -> Result<Vec<Containment>> {
+    pub(crate) fn containment(&self) -> Result<Vec<Containment>> {
         Ok(self.session.viewpoint()?.containment())
     }
 
@@ -257,9 +259,9 @@ impl View {
 }
 
 impl Namespaces {
-    pub const NAME: &str = "namespaces";
+    pub(crate) const NAME: &str = "namespaces";
 
-    pub fn new(
+    pub(crate) fn new(
         host: Arc<dyn Host>,
         db: Arc<Db>,
         revision: Arc<Revision>,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::place::Place;
 
 /// A file that is open through a view.
-pub struct OpenFile {
+pub(crate) struct OpenFile {
     /// Where it was last opened. That place decides its rights once it has no name.
     pub place: Arc<Place>,
     pub handles: IdMap<Handle, OpenHandle>,
@@ -17,7 +17,7 @@ pub struct OpenFile {
 
 /// One of its handles. The next release reads this, after a restart.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub struct OpenHandle {
+pub(crate) struct OpenHandle {
     /// The policy's fence at the open.
     pub fence: u64,
     pub has_written: bool,

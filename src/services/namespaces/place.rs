@@ -20,10 +20,10 @@ const MAX_KEPT_PATH_BYTES: usize = 1024;
 const MAX_KEPT_DEPTH: usize = 32;
 
 /// The zones that a path runs through, each with its layout from before the path was read.
-pub type Layouts = Arc<[(ZoneIndex, u64)]>;
+pub(crate) type Layouts = Arc<[(ZoneIndex, u64)]>;
 
 /// A file at one of its paths.
-pub struct Place {
+pub(crate) struct Place {
     pub id: FileId,
     /// `None` inside an attached bucket.
     pub key: Option<FileKey>,
@@ -85,12 +85,12 @@ impl Place {
     }
 
     /// Returns the place of a new name, now that `file` has it.
-    pub fn of(self, file: FileId) -> Place {
+    pub(super) fn of(self, file: FileId) -> Place {
         Place { id: file, ..self }
     }
 
     /// This place, and the directories above it.
-    pub fn upward(&self) -> impl Iterator<Item = &Place> {
+    pub(super) fn upward(&self) -> impl Iterator<Item = &Place> {
         std::iter::successors(Some(self), |place| place.parent.as_deref())
     }
 
@@ -114,12 +114,12 @@ impl Place {
     }
 
     /// The path from the volume's root.
-    pub fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         absolute(self.path_after(0))
     }
 
     /// The id of the innermost zone on the path, and the path from that zone's root.
-    pub fn in_zone(&self) -> ([u8; 16], PathBuf) {
+    pub(super) fn in_zone(&self) -> ([u8; 16], PathBuf) {
         (self.zone_root.zone, absolute(self.path_after(self.zone_root.path_len)))
     }
 

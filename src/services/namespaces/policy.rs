@@ -15,7 +15,7 @@ use crate::tasks::Task;
 use crate::tree::FileKey;
 
 /// A user's relations, intersected with the limits of each agent from the user down to the principal.
-pub struct Policy {
+pub(crate) struct Policy {
     pub principal: Principal,
     /// Tells the principal from an earlier one of the same name.
     pub id: i64,
@@ -37,7 +37,7 @@ pub struct Policy {
 
 /// Everything that a policy knows about one path.
 #[derive(Clone, Default)]
-pub struct Standing {
+pub(crate) struct Standing {
     pub lineage: Lineage,
     /// What each scope allows.
     pub reach: Arc<[Rights]>,
@@ -52,13 +52,13 @@ pub struct Standing {
 
 impl Standing {
     /// Whether it is hidden in such a way that another version may be shown in its place.
-    pub fn allows_substitute(&self) -> bool {
+    pub(super) fn allows_substitute(&self) -> bool {
         self.granted.read && self.rules.hidden_by.is_some() && !self.rules.marks.has_no_substitute
     }
 }
 
 impl Policy {
-    pub fn load(sql: &mut Sql<'_>, rebac: &Rebac, principal: &Principal, task: Option<&Task>) -> Result<Policy> {
+    pub(super) fn load(sql: &mut Sql<'_>, rebac: &Rebac, principal: &Principal, task: Option<&Task>) -> Result<Policy> {
         let mut agents = match principal {
             Principal::Agent(name) => store::chain(sql, name)?,
             _ => Vec::new(),
@@ -101,7 +101,7 @@ impl Policy {
     }
 
     /// The policy of the volume's owner.
-    pub fn unlimited() -> Policy {
+    pub(super) fn unlimited() -> Policy {
         let (principal, rules) = (Principal::Owner, Rules::default());
         Policy {
             principal,
@@ -118,28 +118,28 @@ impl Policy {
     }
 
     /// Changes whenever the descriptors that are open have to stop working.
-    pub fn fence(&self) -> u64 {
+    pub(super) fn fence(&self) -> u64 {
         self.agents.iter().map(|agent| agent.record.fence).sum()
     }
 
-    pub fn has_conditions(&self) -> bool {
+    pub(super) fn has_conditions(&self) -> bool {
         self.relations.as_ref().is_some_and(|relations| relations.has_conditions)
     }
 
     /// The branch outside which nothing may be changed.
-    pub fn branch(&self) -> Option<&str> {
+    pub(super) fn branch(&self) -> Option<&str> {
         branch_of(&self.agents)
     }
 
     /// Returns the standing of the volume's root, where the rules are in the state `rules`.
-    pub fn root(&self, key: FileKey, rules: RuleState) -> Standing {
+    pub(super) fn root(&self, key: FileKey, rules: RuleState) -> Standing {
         let above = Standing { reach: vec![Rights::NONE; self.scopes.len()].into(), ..Standing::default() };
         self.derive(&above, None, Some(key), rules)
     }
 
     /// Returns the standing of a name in a directory. `link` is the directory's key with the name, `key` is that of
     /// the file that has or is to get the name, and `rules` is their state there.
-    pub fn derive(
+    pub(super) fn derive(
         &self,
         dir: &Standing,
         link: Option<(FileKey, &[u8])>,
@@ -179,7 +179,7 @@ fn branch_of(agents: &[Agent]) -> Option<&str> {
 }
 
 /// The most that the rules leave of any rights.
-pub fn allowed_by(rules: &RuleState) -> Rights {
+pub(super) fn allowed_by(rules: &RuleState) -> Rights {
     match rules {
         RuleState { hidden_by: Some(_), .. } => Rights::NONE,
         RuleState { read_only_by: Some(_), .. } => Rights::READ,

@@ -81,11 +81,11 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub fn entries(&self) -> Vec<(FileId, u64)> {
+    pub(super) fn entries(&self) -> Vec<(FileId, u64)> {
         self.added.clone().into_iter().collect()
     }
 
-    pub fn set(&mut self, file: FileId, added: Option<u64>) {
+    pub(super) fn set(&mut self, file: FileId, added: Option<u64>) {
         let old = match added {
             Some(bytes) => self.added.insert(file, bytes),
             None => self.added.remove(&file),
@@ -117,7 +117,7 @@ impl Drop for Reservation<'_> {
 }
 
 impl RunQuota {
-    pub fn new(inner: Arc<dyn FileSystem>, limit_bytes: u64) -> RunQuota {
+    fn new(inner: Arc<dyn FileSystem>, limit_bytes: u64) -> RunQuota {
         let limit_bytes = Arc::new(move || limit_bytes);
         RunQuota { inner, limit_bytes, ledger: Arc::default(), file_locks: [const { Mutex::new(()) }; FILE_LOCKS] }
     }

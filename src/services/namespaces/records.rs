@@ -21,20 +21,20 @@ const MAX_DIRECTORIES: usize = 2048;
 const MAX_FILES: usize = 1024;
 const MAX_TRACKED_FILES: usize = 16_384;
 
-pub struct Records {
+pub(crate) struct Records {
     /// They are kept apart, so that a search through many files does not evict them.
     directories: Cache<FileId, Arc<Place>>,
     files: Cache<FileId, Arc<Place>>,
 }
 
 impl Records {
-    pub fn new(tree: &Tree) -> Records {
+    pub(super) fn new(tree: &Tree) -> Records {
         let max_files = if tree.tracked().is_some() { MAX_TRACKED_FILES } else { MAX_FILES };
         Records { directories: Cache::new(MAX_DIRECTORIES), files: Cache::new(max_files) }
     }
 
     /// Returns the record of a directory, if it is valid.
-    pub fn directory(&self, tree: &Tree, dir: FileId) -> Option<Arc<Place>> {
+    pub(super) fn directory(&self, tree: &Tree, dir: FileId) -> Option<Arc<Place>> {
         let place = self.directories.get(&dir)?;
         // A run's removal of a directory changes no layout, which would void all records.
         let is_removed = tree.tracking(dir).is_some_and(|tracked| dir != tracked.root && !has_its_name(tree, &place));
@@ -42,7 +42,7 @@ impl Records {
     }
 
     /// Returns the record of a file other than a directory, if it is valid.
-    pub fn file(&self, tree: &Tree, file: FileId) -> Option<Arc<Place>> {
+    pub(super) fn file(&self, tree: &Tree, file: FileId) -> Option<Arc<Place>> {
         let place = self.files.get(&file)?;
         let dir = place.parent.as_ref()?;
         let is_valid = Arc::ptr_eq(dir, &self.directories.get(&dir.id)?)
@@ -51,26 +51,26 @@ impl Records {
         is_valid.then_some(place)
     }
 
-    pub fn add_directory(&self, tree: &Tree, place: &Arc<Place>) {
+    pub(super) fn add_directory(&self, tree: &Tree, place: &Arc<Place>) {
         if !tree.is_in_bucket(place.id) {
             self.directories.insert(place.id, place.clone());
         }
     }
 
     /// Takes a place whose standing follows from its own name alone.
-    pub fn add_file(&self, tree: &Tree, place: &Arc<Place>) {
+    pub(super) fn add_file(&self, tree: &Tree, place: &Arc<Place>) {
         if place.is_small() && !tree.is_in_bucket(place.id) {
             self.files.insert(place.id, place.clone());
         }
     }
 
-    pub fn clear(&self) {
+    pub(super) fn clear(&self) {
         self.directories.clear();
         self.files.clear();
     }
 
     /// All valid records, except those of the removed directories of a zone, which keep their last place.
-    pub fn all(&self, tree: &Tree) -> Vec<Arc<Place>> {
+    pub(super) fn all(&self, tree: &Tree) -> Vec<Arc<Place>> {
         let is_removed =
             |dir: FileId| tree.tracking(dir).is_none() && tree.peek(dir).is_none_or(|inode| inode.nlink == 0);
         let mut all: Vec<_> = self.directories.iter().filter_map(|(dir, _)| self.directory(tree, dir)).collect();

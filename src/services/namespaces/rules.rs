@@ -78,7 +78,7 @@ impl Step {
 
 /// Compiled rules.
 #[derive(Default)]
-pub struct Rules {
+pub(crate) struct Rules {
     /// The steps of all alternatives, one after the other, each with the index of its rule.
     steps: Vec<(Step, usize)>,
     /// The text of each step.
@@ -98,7 +98,7 @@ pub struct Rules {
 }
 
 /// A pattern that a name has advanced.
-pub struct Advance {
+pub(crate) struct Advance {
     /// The index of its rule.
     pub rule: usize,
     /// What it has left to match below that name. It is empty if the pattern is complete.
@@ -107,7 +107,7 @@ pub struct Advance {
 
 /// How the rules stand at one path.
 #[derive(Clone, Default, PartialEq)]
-pub struct RuleState {
+pub(crate) struct RuleState {
     /// The steps that the next name is compared with, in order.
     pending: Arc<[usize]>,
     /// They stay the same below a name that no pattern mentions.
@@ -125,7 +125,7 @@ pub struct RuleState {
 
 /// What follows from the [roles](RuleRole) of the patterns that have matched a path or a directory above it.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub struct Marks {
+pub(crate) struct Marks {
     /// A change is refused, and not held.
     pub is_refused: bool,
     /// It is hidden by a pattern that does not hold.
@@ -139,19 +139,19 @@ pub struct Marks {
 
 impl RuleState {
     /// Whether the rules apply alike below both paths.
-    pub fn continues_like(&self, other: &RuleState) -> bool {
+    pub(crate) fn continues_like(&self, other: &RuleState) -> bool {
         self.pending == other.pending && self.git == other.git && self.marks.is_lifted == other.marks.is_lifted
     }
 
     /// Whether any pattern that has begun can still match below this path.
-    pub fn has_pending(&self) -> bool {
+    pub(crate) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
     }
 }
 
 impl Rules {
     /// Compiles the rules of several limits, which all apply. Fails if any cannot be enforced.
-    pub fn of(all: &[&Limits]) -> Result<Rules> {
+    pub(crate) fn of(all: &[&Limits]) -> Result<Rules> {
         let mut rules: Vec<_> = all.iter().flat_map(|limits| &limits.rules).cloned().collect();
         // An exception must not reach the rules of other limits, such as those of the agent that has started this one.
         let is_nested = all.iter().filter(|limits| limits.rules.iter().any(|rule| !rule.role.is_firm())).count() > 1;
@@ -170,7 +170,7 @@ impl Rules {
     }
 
     /// Compiles patterns alone.
-    pub fn compile<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Result<Rules> {
+    pub(crate) fn compile<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Result<Rules> {
         let mut compiled = Rules { rules: rules.into_iter().cloned().collect(), ..Rules::default() };
         for (index, rule) in compiled.rules.iter().enumerate() {
             if rule.role == RuleRole::Dropped {
@@ -202,18 +202,18 @@ impl Rules {
         Ok(compiled)
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.steps.is_empty() && !self.protects_git
     }
 
     /// The names without wildcards that would advance a pattern in a directory.
-    pub fn expected_names(&self, dir: &RuleState) -> BTreeSet<&[u8]> {
+    pub(crate) fn expected_names(&self, dir: &RuleState) -> BTreeSet<&[u8]> {
         let steps = dir.pending.iter().filter_map(|at| self.steps.get(*at));
         steps.filter_map(|(step, _)| if let Step::Name(name) = step { Some(&**name) } else { None }).collect()
     }
 
     /// Returns texts of which each name has one that advances a pattern other than by `*`, or that git gives a meaning.
-    pub fn ruled_names(&self) -> Vec<Vec<u8>> {
+    pub(super) fn ruled_names(&self) -> Vec<Vec<u8>> {
         let named =
             self.steps.iter().zip(&self.texts).filter(|((step, _), _)| matches!(step, Step::Name(_) | Step::Glob(_)));
         let of_git = GitPlace::MEANINGFUL_NAMES.into_iter().filter(|_| self.protects_git);
@@ -225,33 +225,33 @@ impl Rules {
     }
 
     /// Whether any pattern starts at a file. For no other does the key matter to [`Rules::descend`].
-    pub fn start_at(&self, key: FileKey) -> bool {
+    pub(super) fn start_at(&self, key: FileKey) -> bool {
         self.starts.contains_key(&Some(key))
     }
 
-    pub fn hides_any(&self) -> bool {
+    pub(super) fn hides_any(&self) -> bool {
         self.hides_any
     }
 
     /// Whether any path can get [`Marks::has_no_substitute`].
-    pub fn hides_without_substitute(&self) -> bool {
+    pub(crate) fn hides_without_substitute(&self) -> bool {
         self.rules.iter().any(|rule| rule.hides && rule.role.restricts() && !rule.role.holds())
     }
 
     /// The pattern that a rule has, or was derived from.
-    pub fn pattern(&self, rule: usize) -> &str {
+    pub(crate) fn pattern(&self, rule: usize) -> &str {
         self.rules.get(rule).map_or("", |rule| rule.origin.as_ref().unwrap_or(&rule.pattern))
     }
 
     /// The state at the volume's root.
-    pub fn root(&self, key: FileKey) -> RuleState {
+    pub(crate) fn root(&self, key: FileKey) -> RuleState {
         let starts = [None, Some(key)].into_iter().filter_map(|base| self.starts.get(&base)).flatten();
         let git = if self.protects_git { GitPlace::WorkTree } else { GitPlace::Unguarded };
         self.advance(&RuleState { git, ..RuleState::default() }, starts.copied().collect())
     }
 
     /// The state at a name in a directory. `key` is that of the file that has or is to get the name.
-    pub fn descend(&self, dir: &RuleState, name: &[u8], key: Option<FileKey>) -> RuleState {
+    pub(crate) fn descend(&self, dir: &RuleState, name: &[u8], key: Option<FileKey>) -> RuleState {
         if self.is_empty() {
             return dir.clone();
         }
@@ -308,7 +308,7 @@ impl Rules {
     }
 
     /// The patterns that a name in a directory advances, other than by `**`.
-    pub fn advances(&self, dir: &RuleState, name: &[u8]) -> Vec<Advance> {
+    pub(crate) fn advances(&self, dir: &RuleState, name: &[u8]) -> Vec<Advance> {
         let advance = |at: usize| {
             let rest: Vec<&str> =
                 self.texts.get(at..)?.iter().map(String::as_str).take_while(|text| !text.is_empty()).collect();

@@ -32,7 +32,7 @@ const RECENT_LOOKUPS: (usize, Duration) = (256, Duration::from_secs(2));
 /// Most files whose reads are folded at a time.
 const MAX_FOLDED_READS: usize = 100_000;
 
-pub struct ViewSession {
+pub(crate) struct ViewSession {
     pub author: Author,
     pub tree: Tree,
     pub bucket_names: Arc<BucketNames>,
@@ -77,7 +77,7 @@ impl Current {
 }
 
 impl ViewSession {
-    pub fn open(
+    pub(super) fn open(
         service: Arc<Namespaces>,
         principal: Principal,
         run: Option<u64>,
@@ -133,18 +133,18 @@ impl ViewSession {
         session.viewpoint().map(|_| session)
     }
 
-    pub fn is_open(&self) -> bool {
+    pub(super) fn is_open(&self) -> bool {
         !self.is_closed.load(Ordering::SeqCst) && self.needs.iter().all(|service| service.strong_count() > 0)
     }
 
     /// The agent whose current run this is the view of.
-    pub fn running_agent(&self) -> Option<&str> {
+    pub(super) fn running_agent(&self) -> Option<&str> {
         let Principal::Agent(name) = &self.principal else { return None };
         (self.run.is_some() && self.viewpoint().is_ok()).then_some(name)
     }
 
     /// Closes the view, and ends its run. A second caller waits for the first.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut branch = self.branch.lock();
         let was_open = self.is_open();
         self.is_closed.store(true, Ordering::SeqCst);
@@ -159,7 +159,7 @@ impl ViewSession {
     }
 
     /// Returns the principal's current rights. Fails if it has none at all, or if they cannot be confirmed.
-    pub fn viewpoint(&self) -> Result<Arc<Viewpoint>> {
+    pub(crate) fn viewpoint(&self) -> Result<Arc<Viewpoint>> {
         if !self.is_open() {
             return Err(Error::Denied("the view is closed, because a service that it needs was unloaded".into()));
         }
@@ -193,12 +193,12 @@ impl ViewSession {
         Ok(Viewpoint::new(policy, self.tree.clone(), self.bucket_names.clone()))
     }
 
-    pub fn reloads(&self) -> u64 {
+    pub(super) fn reloads(&self) -> u64 {
         self.reloads.load(Ordering::SeqCst)
     }
 
     /// Records an open for reading, unless one at the same path was recorded within `window`.
-    pub fn record_read(&self, place: &Place, window: Duration) -> Result<()> {
+    pub(super) fn record_read(&self, place: &Place, window: Duration) -> Result<()> {
         if self.tree.tracking(place.id).is_some_and(|tracked| !tracked.logs_reads) {
             return Ok(());
         }
@@ -220,7 +220,7 @@ impl ViewSession {
     }
 
     /// Records that a file is sent to a client without an open. Fails if it may not be read.
-    pub fn record_prefetch(&self, file: FileId) -> Result<()> {
+    pub(crate) fn record_prefetch(&self, file: FileId) -> Result<()> {
         let place = self.viewpoint()?.locate(file)?;
         if !place.standing.rights.read {
             return Err(Error::Denied("the file may not be read".into()));
@@ -229,39 +229,39 @@ impl ViewSession {
     }
 
     /// Remembers where a regular file was found.
-    pub fn note_lookup(&self, place: Place) {
+    pub(super) fn note_lookup(&self, place: Place) {
         let mut recent = self.recent.lock();
         recent.truncate(RECENT_LOOKUPS.0 - 1);
         recent.push_front((Instant::now(), Arc::new(place)));
     }
 
     /// Where a file was found a moment ago.
-    pub fn recent_place(&self, file: FileId) -> Option<Arc<Place>> {
+    pub(crate) fn recent_place(&self, file: FileId) -> Option<Arc<Place>> {
         let recent = self.recent.lock();
         let mut fresh = recent.iter().take_while(|(at, _)| at.elapsed() < RECENT_LOOKUPS.1);
         fresh.find(|(_, place)| place.id == file).map(|(_, place)| place.clone())
     }
 
     /// Records an event that no journal sees by itself: an open, or a change in an attached bucket or an offline zone.
-    pub fn record(&self, op: &str, place: &Place, target: Option<&Place>, detail: &str) -> Result<()> {
+    pub(super) fn record(&self, op: &str, place: &Place, target: Option<&Place>, detail: &str) -> Result<()> {
         let entry = self.entry(op, Some(place), detail);
         let target = target.map(|target| path_in_zone(&self.tree, target).1).or(entry.target);
         self.note(JournalEntry { target, ..entry })
     }
 
     /// See [`ChangeObserver::changed`].
-    pub fn report_change(&self, thread: u32, through: Through, place: &Place) {
+    pub(super) fn report_change(&self, thread: u32, through: Through, place: &Place) {
         if let Some(observer) = self.observer.get() {
             observer.changed(thread, through, &|| self.tree.host_path(place.path()));
         }
     }
 
-    pub fn record_connection(&self, connection: &Connection) -> Result<()> {
+    pub(super) fn record_connection(&self, connection: &Connection) -> Result<()> {
         self.note(self.entry(connection.op(), None, &connection.to_string()))
     }
 
     /// Records a denial, unless the spool is full.
-    pub fn record_denial(&self, place: Option<&Place>, detail: &str) {
+    pub(crate) fn record_denial(&self, place: Option<&Place>, detail: &str) {
         self.service.denials.fetch_add(1, Ordering::Relaxed);
         let (entry, mut last) = (self.entry("denied", place, detail), self.last_denial.lock());
         let is_repeat = last.as_ref().is_some_and(|(last, at)| *last == entry && at.elapsed() < REPEAT_INTERVAL);

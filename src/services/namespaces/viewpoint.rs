@@ -30,10 +30,10 @@ use crate::tree::{FileKey, Link, MAX_DEPTH, Tree};
 const PLAIN_LEVELS: usize = 5;
 
 /// The names by which a view has reached the files of attached buckets, which have no index, and its references to them.
-pub type BucketNames = Mutex<HashMap<FileId, (Link, u64)>>;
+pub(crate) type BucketNames = Mutex<HashMap<FileId, (Link, u64)>>;
 
 /// A principal's rights on every file.
-pub struct Viewpoint {
+pub(crate) struct Viewpoint {
     pub(super) policy: Policy,
     pub(super) ancestors: Ancestors,
     tree: Tree,
@@ -55,25 +55,25 @@ impl Viewpoint {
     }
 
     /// The viewpoint of the volume's owner on a tree.
-    pub fn unlimited(tree: Tree) -> Viewpoint {
+    pub(crate) fn unlimited(tree: Tree) -> Viewpoint {
         Viewpoint::new(Policy::unlimited(), tree, Arc::default())
     }
 
-    pub fn principal(&self) -> &Principal {
+    pub(crate) fn principal(&self) -> &Principal {
         &self.policy.principal
     }
 
     /// A number that changes when the principal's open files stop working.
-    pub fn fence(&self) -> u64 {
+    pub(crate) fn fence(&self) -> u64 {
         self.policy.fence()
     }
 
     /// The network rules and resource limits of the principal and of the agents above it.
-    pub fn containment(&self) -> Vec<Containment> {
+    pub(crate) fn containment(&self) -> Vec<Containment> {
         self.policy.containment.clone()
     }
 
-    pub fn tree(&self) -> &Tree {
+    pub(crate) fn tree(&self) -> &Tree {
         &self.tree
     }
 
@@ -266,7 +266,7 @@ impl Viewpoint {
     }
 
     /// Returns all paths of a file from the volume's root, including those that the principal cannot see.
-    pub fn paths(&self, file: FileId) -> Result<Vec<PathBuf>> {
+    pub(crate) fn paths(&self, file: FileId) -> Result<Vec<PathBuf>> {
         if let Some(place) = self.cached(file) {
             return Ok(vec![place.path()]);
         }
@@ -304,12 +304,12 @@ impl Viewpoint {
             || is_dir() && self.ancestors.contains(self, place.id)?)
     }
 
-    pub fn rights(&self, file: FileId) -> Result<Rights> {
+    pub(crate) fn rights(&self, file: FileId) -> Result<Rights> {
         Ok(self.locate(file)?.standing.rights)
     }
 
     /// The zones of those paths in the principal's scopes that it can read.
-    pub fn working_zones(&self) -> Vec<[u8; 16]> {
+    pub(crate) fn working_zones(&self) -> Vec<[u8; 16]> {
         let is_readable = |anchor: &&Anchor| {
             self.tree.candidates(&anchor.dir).into_iter().any(|dir| {
                 let file =
@@ -322,7 +322,7 @@ impl Viewpoint {
     }
 
     /// Resolves a path from the volume's root. What the view hides is reported like what does not exist.
-    pub fn resolve(&self, path: &Path, mounts: &MountMap) -> Result<Attr> {
+    pub(crate) fn resolve(&self, path: &Path, mounts: &MountMap) -> Result<Attr> {
         let shown = self.tree.resolve(path).and_then(|attr| Ok(self.shows(&*self.locate(attr.node)?)?.then_some(attr)));
         match shown {
             Ok(Some(attr)) => Ok(attr),
@@ -336,7 +336,7 @@ impl Viewpoint {
     }
 
     /// Whether the principal may read what was at `path`, by today's rights. The file may have moved or be gone.
-    pub fn could_read(&self, key: &FileKey, path: &Path) -> Result<bool> {
+    pub(crate) fn could_read(&self, key: &FileKey, path: &Path) -> Result<bool> {
         let mut place = self.directory(self.tree.root())?;
         for name in names(path) {
             let file = self.tree.child(place.id, name).ok().map(|attr| attr.node);
@@ -347,7 +347,7 @@ impl Viewpoint {
     }
 
     /// The rights on what is or would be at a path below a directory.
-    pub fn rights_at(&self, dir: FileId, path: &Path) -> Result<Rights> {
+    pub(crate) fn rights_at(&self, dir: FileId, path: &Path) -> Result<Rights> {
         Ok(self.place_at(dir, path)?.standing.rights)
     }
 
@@ -369,13 +369,8 @@ impl Viewpoint {
         Ok(places)
     }
 
-    /// Whether the principal has a right on a directory, or on anything below it.
-    pub(crate) fn allows_anywhere(&self, dir: FileId, action: Action) -> Result<bool> {
-        Ok(self.distinct_places(dir)?.iter().any(|place| place.standing.rights.allows(action)))
-    }
-
     /// Whether the principal has a right on a directory, and on everything that is or will be below it.
-    pub fn allows_everywhere(&self, dir: FileId, action: Action) -> Result<bool> {
+    pub(crate) fn allows_everywhere(&self, dir: FileId, action: Action) -> Result<bool> {
         let has_rules =
             if action == Action::Read { self.policy.rules.hides_any() } else { !self.policy.rules.is_empty() };
         for mut place in self.distinct_places(dir)? {

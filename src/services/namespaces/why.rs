@@ -14,7 +14,7 @@ use crate::rebac::tuples::file_key;
 
 impl Viewpoint {
     /// Says whether the principal has a right on a file, and lists the steps that give it, or the first that denies it.
-    pub fn why(&self, rebac: &Rebac, action: Action, path: &Path, mounts: &MountMap) -> Result<Verdict> {
+    pub(super) fn why(&self, rebac: &Rebac, action: Action, path: &Path, mounts: &MountMap) -> Result<Verdict> {
         let place = self.locate(self.tree().resolve(path)?.node)?;
         let (policy, standing, shown) = (&self.policy, &place.standing, mounts.text(path));
         let denied = |reason: String| Ok(Verdict { allowed: false, reasons: vec![reason] });

@@ -35,7 +35,7 @@ use crate::tasks::is_temporary_branch;
 
 impl Parts {
     /// Parses `user:NAME`, `agent:NAME`, or a name that only one of them has.
-    pub fn principal(&self, text: &str) -> Result<Principal> {
+    pub(crate) fn principal(&self, text: &str) -> Result<Principal> {
         if text.contains(':') {
             return Principal::parse(text);
         }
@@ -52,7 +52,7 @@ impl Parts {
     }
 
     /// The directory that a branch was made of, if a client can open that branch.
-    pub fn branch_directory(&self, name: &str) -> Result<FileId> {
+    pub(crate) fn branch_directory(&self, name: &str) -> Result<FileId> {
         let dir = self.host.branch_directory(name)?;
         if self.host.fs().router().is_view(dir.zone()) {
             return Err(refused!(Unsupported, "branch {name:?} is of another branch, which a client cannot open"));
@@ -63,7 +63,7 @@ impl Parts {
 
 impl Call<'_> {
     /// The caller with its agents and their sub-agents, or `None` for an admin, who acts for everybody.
-    pub fn family(self) -> Result<Option<Vec<String>>> {
+    pub(crate) fn family(self) -> Result<Option<Vec<String>>> {
         if self.caller.is_admin() {
             return Ok(None);
         }
@@ -72,12 +72,12 @@ impl Call<'_> {
     }
 
     /// Whether the caller is an admin, or `principal` is the caller or one of its agents.
-    pub fn acts_for(self, principal: &str) -> Result<bool> {
+    pub(crate) fn acts_for(self, principal: &str) -> Result<bool> {
         Ok(self.family()?.is_none_or(|family| family.iter().any(|member| member == principal)))
     }
 
     /// Parses a principal that the caller can act for: itself or one of its agents.
-    pub fn represented(self, text: &str) -> Result<Principal> {
+    pub(crate) fn represented(self, text: &str) -> Result<Principal> {
         let principal = self.parts.principal(text)?;
         if !self.acts_for(&principal.to_string())? {
             return Err(Error::Denied(format!("{principal} is neither you nor one of your agents")));
@@ -86,7 +86,7 @@ impl Call<'_> {
     }
 
     /// Parses the name of an agent that is below the caller.
-    pub fn managed_agent(self, name: &str) -> Result<Principal> {
+    pub(crate) fn managed_agent(self, name: &str) -> Result<Principal> {
         let agent = self.represented(&format!("agent:{name}"))?;
         if agent == self.caller.identity()? {
             return Err(Error::Denied("an agent cannot manage itself".into()));
@@ -95,13 +95,13 @@ impl Call<'_> {
     }
 
     /// The caller's rights. An admin has all.
-    pub fn viewpoint(self) -> Result<Viewpoint> {
+    pub(crate) fn viewpoint(self) -> Result<Viewpoint> {
         let principal = if self.caller.is_admin() { Principal::Owner } else { self.caller.identity()? };
         self.parts.namespaces.viewpoint(&principal)
     }
 
     /// Resolves a path on which the caller has a right, and returns it from the volume's root.
-    pub fn file(self, path: &RawPath, action: Action) -> Result<(Object, PathBuf)> {
+    pub(crate) fn file(self, path: &RawPath, action: Action) -> Result<(Object, PathBuf)> {
         let (view, path) = (self.viewpoint()?, self.mounts.to_volume(&path.0)?);
         let file = view.resolve(&path, self.mounts)?.node;
         if !view.rights(file)?.allows(action) {
@@ -115,7 +115,7 @@ impl Call<'_> {
     }
 
     /// Fails unless the caller is an admin, or has a right on a file and on everything below it.
-    pub fn require_subtree(self, dir: FileId, action: Action) -> Result<()> {
+    pub(crate) fn require_subtree(self, dir: FileId, action: Action) -> Result<()> {
         if self.caller.is_admin() {
             return Ok(());
         }
@@ -130,7 +130,7 @@ impl Call<'_> {
     }
 
     /// Returns the directory of a branch. One that is hidden from the caller gets the same error as a missing one.
-    pub fn readable_branch(self, name: &str) -> Result<FileId> {
+    pub(crate) fn readable_branch(self, name: &str) -> Result<FileId> {
         let missing = || refused!(NotFound, "there is no branch {name:?} of a directory that you may read all of");
         match self.parts.branch_directory(name) {
             _ if is_temporary_branch(name) => Err(missing()),
@@ -142,7 +142,7 @@ impl Call<'_> {
     }
 
     /// A branch or snapshot can have a file that has since moved to a hidden path, so a part is not enough.
-    pub fn may_read_all(self, dir: FileId) -> Result<bool> {
+    pub(crate) fn may_read_all(self, dir: FileId) -> Result<bool> {
         match self.require_subtree(dir, Action::Read) {
             Err(Error::Denied(_)) => Ok(false),
             checked => checked.map(|()| true),
@@ -150,21 +150,21 @@ impl Call<'_> {
     }
 
     /// Resolves a scope for an agent of `owner`.
-    pub fn limits(self, owner: &Principal, scope: &Scope) -> Result<Limits> {
+    pub(crate) fn limits(self, owner: &Principal, scope: &Scope) -> Result<Limits> {
         let parent =
             matches!(owner, Principal::Agent(_)).then(|| self.parts.namespaces.viewpoint(owner)).transpose()?;
         Limits::new(scope, &self.viewpoint()?, parent.as_ref(), self.mounts)
     }
 
     /// Adds the rules that follow from the files as they are now.
-    pub fn surveyed(self, mut limits: Limits) -> Result<Limits> {
+    pub(crate) fn surveyed(self, mut limits: Limits) -> Result<Limits> {
         let derived = Survey::new(&limits, &self.viewpoint()?, self.mounts)?.into_rules()?;
         limits.rules.extend(derived);
         Ok(limits)
     }
 
     /// Returns the owner of the agent that is to run, and the limits that it was registered with.
-    pub fn owner_and_limits(self, name: &str, owner: Option<&str>) -> Result<(Principal, Option<Limits>)> {
+    pub(crate) fn owner_and_limits(self, name: &str, owner: Option<&str>) -> Result<(Principal, Option<Limits>)> {
         let owner = owner.map(|text| self.represented(text)).transpose()?;
         match store::named(&mut self.parts.db.read()?, name)? {
             None => Ok((owner.map_or_else(|| self.caller.identity(), Ok)?, None)),

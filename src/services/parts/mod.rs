@@ -15,10 +15,10 @@ use crate::namespaces::NamespaceManager;
 use crate::tasks::Tasks;
 use crate::tree::Tree;
 
-pub use call::{Call, Dispatch, Loader, Route, done};
+pub(crate) use call::{Call, Dispatch, Loader, Route, done};
 
 #[derive(Clone)]
-pub struct Parts {
+pub(crate) struct Parts {
     pub host: Arc<dyn Host>,
     pub tree: Tree,
     pub db: Arc<Db>,
@@ -32,7 +32,7 @@ pub struct Parts {
 }
 
 impl Parts {
-    pub fn clock(&self) -> WallClock<'_> {
+    pub(crate) fn clock(&self) -> WallClock<'_> {
         WallClock(self.host.clock())
     }
 }

@@ -17,11 +17,11 @@ const MAX_KEPT: usize = 5000;
 
 /// Tuples without conditions: the object, relation and user of each, as they are stored.
 #[derive(Serialize, Deserialize)]
-pub struct PlainTuples(Vec<[String; 3]>);
+pub(crate) struct PlainTuples(Vec<[String; 3]>);
 
 impl PlainTuples {
     /// Returns `None` if any has a condition.
-    pub fn of(tuples: &[Tuple]) -> Option<PlainTuples> {
+    pub(super) fn of(tuples: &[Tuple]) -> Option<PlainTuples> {
         let mut texts = Vec::new();
         for Tuple { object, relation, user, condition } in tuples {
             if condition.is_some() {
@@ -32,7 +32,7 @@ impl PlainTuples {
         Some(PlainTuples(texts))
     }
 
-    pub fn parse(&self) -> Result<Vec<Tuple>> {
+    pub(super) fn parse(&self) -> Result<Vec<Tuple>> {
         let mut tuples = Vec::new();
         for [object, relation, user] in &self.0 {
             tuples.push(Tuple {
@@ -48,7 +48,7 @@ impl PlainTuples {
 
 /// A user, and all that decides the user's rights.
 #[derive(Serialize, Deserialize)]
-pub struct CachedRelations {
+pub(crate) struct CachedRelations {
     pub name: String,
     pub id: i64,
     pub model: String,
@@ -57,7 +57,7 @@ pub struct CachedRelations {
 
 /// The records that one query has read. What it lacks, as after a rename, comes from the record store.
 #[derive(Serialize, Deserialize)]
-pub struct ReadRecords {
+pub(crate) struct ReadRecords {
     pub model: String,
     /// All tuples of each object.
     tuples: HashMap<String, PlainTuples>,
@@ -67,11 +67,11 @@ pub struct ReadRecords {
 }
 
 impl ReadRecords {
-    pub fn new(model: String) -> ReadRecords {
+    pub(super) fn new(model: String) -> ReadRecords {
         ReadRecords { model, tuples: HashMap::new(), ids: HashMap::new(), kept: 0 }
     }
 
-    pub fn tuples_on(&mut self, sql: &mut Sql<'_>, object: &Object) -> Result<Vec<Tuple>> {
+    pub(super) fn tuples_on(&mut self, sql: &mut Sql<'_>, object: &Object) -> Result<Vec<Tuple>> {
         let name = object.to_string();
         if let Some(known) = self.tuples.get(&name) {
             return known.parse();
@@ -86,7 +86,7 @@ impl ReadRecords {
         Ok(found)
     }
 
-    pub fn objects(&mut self, sql: &mut Sql<'_>, kind: &str) -> Result<Vec<Object>> {
+    pub(super) fn objects(&mut self, sql: &mut Sql<'_>, kind: &str) -> Result<Vec<Object>> {
         if let Some(ids) = self.ids.get(kind) {
             return Ok(ids.iter().map(|id| Object::new(kind, id)).collect());
         }

@@ -5,8 +5,8 @@ mod dispatch;
 mod queries;
 mod relations;
 mod replaced;
-pub mod restored;
-pub mod tuples;
+pub(crate) mod restored;
+pub(crate) mod tuples;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::registry::{Context, Service};
 use crate::tree::{FileKey, Tree};
 
 use cached::CachedRelations;
-pub use relations::{Lineage, Relations, Rights};
+pub(crate) use relations::{Lineage, Relations, Rights};
 use tuples::{FILE, file_key};
 
 const BUILT_IN_MODEL: &str = include_str!("files.fga");
@@ -57,12 +57,12 @@ fn parse_context(text: &str) -> Result<nexus_rebac::Context> {
 }
 
 /// Parses a condition's name and parameters.
-pub fn parse_condition(given: Option<&(String, String)>) -> Result<Option<Condition>> {
+fn parse_condition(given: Option<&(String, String)>) -> Result<Option<Condition>> {
     given.map(|(name, context)| Ok(Condition { name: name.clone(), context: parse_context(context)? })).transpose()
 }
 
 /// Parses the user of a grant. A bare name is a user, and a group stands for its members.
-pub fn parse_grantee(text: &str) -> Result<User> {
+pub(crate) fn parse_grantee(text: &str) -> Result<User> {
     match text.split_once(':') {
         None => Ok(User::Object(Object::new("user", text))),
         Some(("agent", _)) => {
@@ -74,7 +74,7 @@ pub fn parse_grantee(text: &str) -> Result<User> {
 }
 
 /// Keeps the model and the tuples.
-pub struct Rebac {
+pub(crate) struct Rebac {
     db: Arc<Db>,
     revision: Arc<Revision>,
     cache: Arc<SharedCache>,
@@ -84,13 +84,13 @@ pub struct Rebac {
 }
 
 impl Rebac {
-    pub const NAME: &str = "rebac";
+    pub(crate) const NAME: &str = "rebac";
 
-    pub fn new(db: Arc<Db>, revision: Arc<Revision>, cache: Arc<SharedCache>, tree: Tree) -> Rebac {
+    pub(crate) fn new(db: Arc<Db>, revision: Arc<Revision>, cache: Arc<SharedCache>, tree: Tree) -> Rebac {
         Rebac { db, revision, cache, tree, parsed: Mutex::default() }
     }
 
-    pub fn model_text(&self, sql: &mut Sql<'_>) -> Result<String> {
+    fn model_text(&self, sql: &mut Sql<'_>) -> Result<String> {
         let stored = sql.row(select("models", &["source"]).and_where(column("name").eq(FILE)), Fields::text)?;
         Ok(stored.unwrap_or_else(|| BUILT_IN_MODEL.to_owned()))
     }
@@ -110,7 +110,7 @@ impl Rebac {
     }
 
     /// Replaces the model, or returns to the built-in one. Tuples that it does not allow stay, and have no effect.
-    pub fn set_model(&self, text: Option<&str>) -> Result<()> {
+    fn set_model(&self, text: Option<&str>) -> Result<()> {
         let Some(text) = text else {
             return self.revision.change(|sql| sql.delete("models", column("name").eq(FILE)).map(drop));
         };
@@ -126,7 +126,7 @@ impl Rebac {
     }
 
     /// Loads what concerns a user, who must exist.
-    pub fn relations(&self, user: &str) -> Result<Relations> {
+    pub(crate) fn relations(&self, user: &str) -> Result<Relations> {
         let mut sql = self.db.read()?;
         let slot = self.cache.slot(&Key::Relations { user });
         if let Some(found) = slot.as_ref().and_then(Slot::get::<CachedRelations>) {
@@ -146,7 +146,7 @@ impl Rebac {
     }
 
     /// Adds and removes tuples, all or nothing. Removing one that does not exist is an error.
-    pub fn write(&self, add: Vec<Tuple>, remove: &[(Object, Option<String>, User)]) -> Result<()> {
+    fn write(&self, add: Vec<Tuple>, remove: &[(Object, Option<String>, User)]) -> Result<()> {
         let key = |tuple: &Tuple| (tuple.object.clone(), tuple.relation.clone(), tuple.user.clone());
         let add = Vec::from_iter(BTreeMap::from_iter(add.into_iter().map(|tuple| (key(&tuple), tuple))).into_values());
         self.revision.change(|sql| {
@@ -170,7 +170,7 @@ impl Rebac {
 
     /// Moves the grants on the files that have become the zone `to`. They have kept their inode numbers, which are below
     /// `first_new`, except for the directory `top`.
-    pub fn carry_over(&self, top: FileKey, first_new: Ino, to: ZoneIndex) -> Result<()> {
+    pub(crate) fn carry_over(&self, top: FileKey, first_new: Ino, to: ZoneIndex) -> Result<()> {
         let moved = self.moved_key(top, first_new, to)?;
         self.revision.change(|sql| {
             tuples::each_object(sql, |sql, object| {

@@ -54,7 +54,7 @@ fn store_error(error: Error) -> nexus_rebac::Error {
 
 impl Rebac {
     /// Parses an object, which may be `file:PATH`.
-    pub fn parse_object(&self, text: &str, mounts: &MountMap) -> Result<Object> {
+    pub(super) fn parse_object(&self, text: &str, mounts: &MountMap) -> Result<Object> {
         let Some((FILE, path)) = text.split_once(':') else { return Ok(text.parse()?) };
         let found = self.tree.resolve(&mounts.to_volume(Path::new(path))?);
         let file = found.map_err(|error| invalid!("{}: {error}", printable(path)))?.node;
@@ -62,13 +62,13 @@ impl Rebac {
     }
 
     /// Returns the path of a file object that still exists, and any other object as it is.
-    pub fn show_object(&self, object: &Object, mounts: &MountMap) -> Option<String> {
+    pub(crate) fn show_object(&self, object: &Object, mounts: &MountMap) -> Option<String> {
         let Some(key) = file_key(object) else { return Some(printable(&object.to_string()).to_string()) };
         self.tree.candidates(&key).into_iter().find_map(|file| self.tree.path(file).ok()).map(|path| mounts.text(&path))
     }
 
     /// Describes a tuple in a sentence.
-    pub fn show_tuple(&self, Tuple { object, relation, user, condition }: &Tuple, mounts: &MountMap) -> String {
+    pub(crate) fn show_tuple(&self, Tuple { object, relation, user, condition }: &Tuple, mounts: &MountMap) -> String {
         let show = |object: &Object| self.show_object(object, mounts).unwrap_or_else(|| object.to_string());
         let user = match user {
             User::Object(object) => show(object),
@@ -79,7 +79,7 @@ impl Rebac {
         format!("{user} is {} of {}{}", printable(relation), show(object), condition.unwrap_or_default())
     }
 
-    pub fn check(
+    pub(super) fn check(
         &self,
         user: &User,
         relation: &str,
@@ -93,7 +93,7 @@ impl Rebac {
         Ok(Verdict { allowed: proof.is_some(), reasons })
     }
 
-    pub fn list_objects(
+    pub(super) fn list_objects(
         &self,
         user: &User,
         relation: &str,
@@ -107,7 +107,7 @@ impl Rebac {
         Ok(found.iter().filter_map(|object| Some(format!("{prefix}{}", self.show_object(object, mounts)?))).collect())
     }
 
-    pub fn list_users(
+    pub(super) fn list_users(
         &self,
         object: &Object,
         relation: &str,

@@ -27,19 +27,19 @@ const CACHED_LINEAGES: usize = 1024;
 
 /// What may be done with a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Rights {
+pub(crate) struct Rights {
     pub read: bool,
     pub write: bool,
     pub share: bool,
 }
 
 impl Rights {
-    pub const NONE: Rights = Rights { read: false, write: false, share: false };
-    pub const READ: Rights = Rights { read: true, ..Rights::NONE };
-    pub const WRITE: Rights = Rights { write: true, ..Rights::READ };
-    pub const ALL: Rights = Rights { share: true, ..Rights::WRITE };
+    pub(crate) const NONE: Rights = Rights { read: false, write: false, share: false };
+    pub(crate) const READ: Rights = Rights { read: true, ..Rights::NONE };
+    pub(crate) const WRITE: Rights = Rights { write: true, ..Rights::READ };
+    pub(crate) const ALL: Rights = Rights { share: true, ..Rights::WRITE };
 
-    pub fn allows(self, action: Action) -> bool {
+    pub(crate) fn allows(self, action: Action) -> bool {
         match action {
             Action::Read => self.read,
             Action::Write => self.write,
@@ -47,11 +47,11 @@ impl Rights {
         }
     }
 
-    pub fn and(self, other: Rights) -> Rights {
+    pub(crate) fn and(self, other: Rights) -> Rights {
         Rights { read: self.read && other.read, write: self.write && other.write, share: self.share && other.share }
     }
 
-    pub fn or(self, other: Rights) -> Rights {
+    pub(crate) fn or(self, other: Rights) -> Rights {
         Rights { read: self.read || other.read, write: self.write || other.write, share: self.share || other.share }
     }
 }
@@ -59,10 +59,10 @@ impl Rights {
 /// A file and the directories above it, from the root down, as far as checks can tell them apart: `None` stands for one
 /// with no tuple that concerns the user. Most files of a tree share a few lineages.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
-pub struct Lineage(Arc<[Option<FileKey>]>);
+pub(crate) struct Lineage(Arc<[Option<FileKey>]>);
 
 /// A user's relations at one revision.
-pub struct Relations {
+pub(crate) struct Relations {
     model: Arc<Model>,
     user: User,
     /// Tells the user from an earlier one of the same name.
@@ -128,7 +128,7 @@ impl Relations {
     }
 
     /// Returns the lineage of a file in the directory `parent`.
-    pub fn descend(&self, parent: &Lineage, file: Option<FileKey>) -> Lineage {
+    pub(crate) fn descend(&self, parent: &Lineage, file: Option<FileKey>) -> Lineage {
         let file = file.filter(|key| self.files.contains(key));
         if file.is_none() && parent.0.iter().rev().take_while(|step| step.is_none()).count() >= MAX_PLAIN_RUN {
             return parent.clone();
@@ -138,7 +138,7 @@ impl Relations {
 
     /// Returns the user's rights on a file. A file that the user cannot read gives none, whatever the model says. A check that
     /// fails denies only that file, and [`Relations::explain`] returns its error.
-    pub fn rights(&self, lineage: &Lineage) -> Rights {
+    pub(crate) fn rights(&self, lineage: &Lineage) -> Rights {
         self.answers.get(lineage).unwrap_or_else(|| {
             let source = Source::new(&self.tuples, lineage);
             let check =
@@ -151,7 +151,7 @@ impl Relations {
     }
 
     /// Returns the stored tuples that give the user a right, from the user towards the file.
-    pub fn explain(&self, lineage: &Lineage, action: Action) -> Result<Vec<Tuple>> {
+    pub(crate) fn explain(&self, lineage: &Lineage, action: Action) -> Result<Vec<Tuple>> {
         let source = Source::new(&self.tuples, lineage);
         let proof = self.engine(&source).explain(&self.user, relation_of(action), &source.file)?.unwrap_or_default();
         Ok(proof.into_iter().rev().filter(|tuple| !is_parent(&tuple.object, &tuple.relation)).collect())

@@ -27,12 +27,12 @@ const TABLE: &str = "file_successors";
 /// The most parameters of one query.
 const QUERY_KEYS: usize = 500;
 
-pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(table(TABLE, [text("old"), text("new"), number("revision")], &["old"]).if_not_exists())
 }
 
 /// Moves grants and the scopes of agents from inodes that are gone to their successors.
-pub fn succeed(sql: &mut Sql<'_>, successors: &HashMap<FileKey, FileKey>) -> Result<()> {
+pub(crate) fn succeed(sql: &mut Sql<'_>, successors: &HashMap<FileKey, FileKey>) -> Result<()> {
     let granted = tuples::on_files(sql, &Vec::from_iter(successors.keys().copied()))?;
     let granted: HashSet<_> = granted.iter().filter_map(|tuple| tuples::file_key(&tuple.object)).collect();
     tuples::move_files(sql, successors)?;
@@ -47,7 +47,7 @@ pub fn succeed(sql: &mut Sql<'_>, successors: &HashMap<FileKey, FileKey>) -> Res
 }
 
 /// Returns the files that have got grants back after a revision.
-pub fn since(sql: &mut Sql<'_>, revision: u64) -> Result<Vec<FileKey>> {
+pub(crate) fn since(sql: &mut Sql<'_>, revision: u64) -> Result<Vec<FileKey>> {
     let found = sql.rows(select(TABLE, &["new"]).and_where(column("revision").gt(revision)), Fields::text)?;
     Ok(found.iter().filter_map(|text| FileKey::parse(text)).collect())
 }

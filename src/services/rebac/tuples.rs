@@ -11,22 +11,22 @@ use crate::tree::FileKey;
 
 const COLUMNS: [&str; 5] = ["object", "relation", "subject", "guard", "subject_object"];
 /// The most tuples that can lead to one user, and that one query returns.
-pub const MAX_TUPLES: usize = 100_000;
+pub(super) const MAX_TUPLES: usize = 100_000;
 /// The most parameters of one query.
 const QUERY_SUBJECTS: usize = 500;
 /// The type of files and directories.
-pub const FILE: &str = "file";
+pub(super) const FILE: &str = "file";
 
-pub fn file_object(key: &FileKey) -> Object {
+pub(crate) fn file_object(key: &FileKey) -> Object {
     Object::new(FILE, &key.to_string())
 }
 
-pub fn file_key(object: &Object) -> Option<FileKey> {
+pub(crate) fn file_key(object: &Object) -> Option<FileKey> {
     (object.kind == FILE).then(|| FileKey::parse(&object.id)).flatten()
 }
 
 /// The object or wildcard in a tuple's user, by which tuples are indexed.
-pub fn subject_object(user: &User) -> String {
+pub(crate) fn subject_object(user: &User) -> String {
     match user {
         User::Userset(object, _) => object.to_string(),
         user => user.to_string(),
@@ -47,13 +47,13 @@ fn bounded<T>(found: Vec<T>) -> Result<Vec<T>> {
 }
 
 /// Returns the tuples of an object.
-pub fn on(sql: &mut Sql<'_>, object: &Object) -> Result<Vec<Tuple>> {
+pub(crate) fn on(sql: &mut Sql<'_>, object: &Object) -> Result<Vec<Tuple>> {
     let mut query = select("tuples", &COLUMNS);
     bounded(sql.rows(query.and_where(column("object").eq(object.to_string())).limit(MAX_TUPLES as u64 + 1), parse)?)
 }
 
 /// Returns the tuples whose user is one of these objects or wildcards, or a userset of one.
-pub fn naming(sql: &mut Sql<'_>, subjects: &[String]) -> Result<Vec<Tuple>> {
+pub(crate) fn naming(sql: &mut Sql<'_>, subjects: &[String]) -> Result<Vec<Tuple>> {
     subjects.chunks(QUERY_SUBJECTS).try_fold(Vec::new(), |mut found, some| {
         let mut query = select("tuples", &COLUMNS);
         query.and_where(column("subject_object").is_in(some.iter().cloned())).limit(MAX_TUPLES as u64 + 1);
@@ -63,7 +63,7 @@ pub fn naming(sql: &mut Sql<'_>, subjects: &[String]) -> Result<Vec<Tuple>> {
 }
 
 /// Calls `visit` with each object that has tuples.
-pub fn each_object(sql: &mut Sql<'_>, mut visit: impl FnMut(&mut Sql<'_>, Object) -> Result<()>) -> Result<()> {
+pub(crate) fn each_object(sql: &mut Sql<'_>, mut visit: impl FnMut(&mut Sql<'_>, Object) -> Result<()>) -> Result<()> {
     let mut after = String::new();
     loop {
         let mut query = select("tuples", &["object"]);
@@ -76,7 +76,7 @@ pub fn each_object(sql: &mut Sql<'_>, mut visit: impl FnMut(&mut Sql<'_>, Object
 }
 
 /// Adds tuples, or replaces their conditions. No two may have the same object, relation and user.
-pub fn put(sql: &mut Sql<'_>, tuples: &[Tuple]) -> Result<()> {
+pub(crate) fn put(sql: &mut Sql<'_>, tuples: &[Tuple]) -> Result<()> {
     let row = |Tuple { object, relation, user, condition }: &Tuple| {
         let guard = condition.as_ref().map(to_json).transpose()?.unwrap_or_default();
         let texts = [object.to_string(), relation.clone(), user.to_string(), guard, subject_object(user)];
@@ -86,7 +86,7 @@ pub fn put(sql: &mut Sql<'_>, tuples: &[Tuple]) -> Result<()> {
 }
 
 /// Removes one relation of a user to an object, or all. Returns how many there were.
-pub fn remove(sql: &mut Sql<'_>, object: &Object, relation: Option<&str>, user: &User) -> Result<u64> {
+pub(crate) fn remove(sql: &mut Sql<'_>, object: &Object, relation: Option<&str>, user: &User) -> Result<u64> {
     let both = column("object").eq(object.to_string()).and(column("subject").eq(user.to_string()));
     sql.delete("tuples", relation.into_iter().fold(both, |both, relation| both.and(column("relation").eq(relation))))
 }
@@ -96,7 +96,7 @@ fn is_on(files: &[FileKey]) -> sea_query::Expr {
 }
 
 /// Returns the tuples of files.
-pub fn on_files(sql: &mut Sql<'_>, files: &[FileKey]) -> Result<Vec<Tuple>> {
+pub(super) fn on_files(sql: &mut Sql<'_>, files: &[FileKey]) -> Result<Vec<Tuple>> {
     files.chunks(QUERY_SUBJECTS).try_fold(Vec::new(), |mut found, some| {
         found.extend(sql.rows(select("tuples", &COLUMNS).and_where(is_on(some)), parse)?);
         Ok(found)
@@ -104,12 +104,12 @@ pub fn on_files(sql: &mut Sql<'_>, files: &[FileKey]) -> Result<Vec<Tuple>> {
 }
 
 /// Removes the tuples of files.
-pub fn remove_files(sql: &mut Sql<'_>, files: &[FileKey]) -> Result<()> {
+pub(super) fn remove_files(sql: &mut Sql<'_>, files: &[FileKey]) -> Result<()> {
     files.chunks(QUERY_SUBJECTS).try_for_each(|some| sql.delete("tuples", is_on(some)).map(drop))
 }
 
 /// Gives the tuples of files to the new keys that those have got.
-pub fn move_files(sql: &mut Sql<'_>, keys: &HashMap<FileKey, FileKey>) -> Result<()> {
+pub(crate) fn move_files(sql: &mut Sql<'_>, keys: &HashMap<FileKey, FileKey>) -> Result<()> {
     let files: Vec<_> = keys.keys().copied().collect();
     files.chunks(QUERY_SUBJECTS).try_for_each(|some| {
         let found = on_files(sql, some)?;

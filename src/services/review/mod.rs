@@ -6,7 +6,7 @@
 
 mod dispatch;
 mod members;
-pub mod notices;
+mod notices;
 mod restored_zones;
 
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use crate::tasks::Identity;
 use crate::tasks::reach::ZONE_NOT_SHOWN;
 use crate::{scheduler, triggers};
 
-pub use restored_zones::follow_restored_zones;
+pub(crate) use restored_zones::follow_restored_zones;
 
 /// How long `status` warns of a dropped event. Dead jobs have the same time.
 const DROP_WARNING_SEC: i64 = 24 * 3600;
@@ -41,7 +41,7 @@ const MAX_LISTED: usize = 20;
 
 /// What the states are derived from.
 #[derive(Clone)]
-pub struct Sources {
+pub(crate) struct Sources {
     pub parts: Parts,
     pub hooks: Arc<Hooks>,
     pub auth: Arc<Auth>,
@@ -61,7 +61,7 @@ fn rule_item(kind: &str, name: &str, lapse: Option<Lapse>) -> ReviewItem {
 
 impl Sources {
     /// The states of all hooks and triggers, or of those that `owner` has added.
-    pub fn rules(&self, owner: Option<&Identity>) -> Result<Vec<ReviewItem>> {
+    fn rules(&self, owner: Option<&Identity>) -> Result<Vec<ReviewItem>> {
         let Parts { db, tree, .. } = &self.parts;
         let mut sql = db.read()?;
         let mut items = Vec::new();
@@ -80,7 +80,7 @@ impl Sources {
     }
 
     /// The states of all tokens, or of those of some principals.
-    pub fn tokens(&self, principals: Option<&[String]>) -> Result<Vec<ReviewItem>> {
+    fn tokens(&self, principals: Option<&[String]>) -> Result<Vec<ReviewItem>> {
         let mut all = tokens::all(&mut self.parts.db.read()?)?;
         all.retain(|token| principals.is_none_or(|principals| principals.contains(&token.info.principal)));
         all.iter().map(|token| self.auth.review_token(token)).collect()
@@ -130,7 +130,7 @@ impl Sources {
 }
 
 /// Makes the warnings afresh for each `status`, which must not wait for a record store that hangs.
-pub struct Reviewer {
+pub(crate) struct Reviewer {
     sources: Sources,
     running: Mutex<Option<RunningReview>>,
     last: Mutex<Vec<Trouble>>,
@@ -142,12 +142,12 @@ struct RunningReview {
 }
 
 impl Reviewer {
-    pub fn new(sources: Sources) -> Reviewer {
+    pub(crate) fn new(sources: Sources) -> Reviewer {
         Reviewer { sources, running: Mutex::default(), last: Mutex::default() }
     }
 
     /// The current warnings, or the last known ones while the record store fails. That failure has a warning of its own.
-    pub fn troubles(&self) -> Vec<Trouble> {
+    pub(crate) fn troubles(&self) -> Vec<Trouble> {
         if self.sources.parts.host.has_records() {
             self.refresh();
         }
@@ -193,7 +193,7 @@ impl Reviewer {
     }
 
     /// Counts the warnings that [`Reviewer::troubles`] has last found.
-    pub fn metrics(&self) -> Vec<Metric> {
+    pub(crate) fn metrics(&self) -> Vec<Metric> {
         let last = self.last.lock();
         let gauge = |name, help, kind| {
             let value = last.iter().filter(|trouble| trouble.kind == kind).count() as u64;

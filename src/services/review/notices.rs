@@ -23,7 +23,7 @@ use crate::{scheduler, search, triggers};
 const MAX_JOBS: u64 = 20;
 
 /// Names the tokens that end with `parents`, because they were made with them.
-pub fn derived_tokens(sql: &mut Sql<'_>, parents: &[String]) -> Result<Vec<String>> {
+pub(super) fn derived_tokens(sql: &mut Sql<'_>, parents: &[String]) -> Result<Vec<String>> {
     let mut notices = Vec::new();
     for id in derived_tokens::of(sql, parents)?.iter().filter(|id| !parents.contains(id)) {
         if let Some(token) = tokens::with_id(sql, id)? {
@@ -34,7 +34,7 @@ pub fn derived_tokens(sql: &mut Sql<'_>, parents: &[String]) -> Result<Vec<Strin
 }
 
 /// Names what ends with a user, and what stays. Rules that stop running are not among them: a review shows those.
-pub fn removal(sql: &mut Sql<'_>, name: &str) -> Result<Vec<String>> {
+pub(super) fn removal(sql: &mut Sql<'_>, name: &str) -> Result<Vec<String>> {
     let user = users::require(sql, name)?;
     let principal = Principal::User(user.info.name.clone());
     let identity = Identity { name: principal.to_string(), id: user.id };
@@ -105,7 +105,12 @@ fn mapping_provider(sql: &mut Sql<'_>, user: &str, group: &str) -> Result<Option
 }
 
 /// Says why a change that has been made may not keep somebody out. Only for admins.
-pub fn remaining_access(sql: &mut Sql<'_>, tree: &Tree, change: &Request, mounts: &MountMap) -> Result<Vec<String>> {
+pub(super) fn remaining_access(
+    sql: &mut Sql<'_>,
+    tree: &Tree,
+    change: &Request,
+    mounts: &MountMap,
+) -> Result<Vec<String>> {
     let mut notices = Vec::new();
     match change {
         Request::RemoveMembers { group, members } => {
@@ -160,7 +165,7 @@ pub fn remaining_access(sql: &mut Sql<'_>, tree: &Tree, change: &Request, mounts
 }
 
 /// Names the logins that a user has besides API tokens.
-pub fn other_logins(sql: &mut Sql<'_>, principal: &str) -> Result<Vec<String>> {
+pub(super) fn other_logins(sql: &mut Sql<'_>, principal: &str) -> Result<Vec<String>> {
     let Ok(Principal::User(name)) = Principal::parse(principal) else { return Ok(Vec::new()) };
     let Some(user) = users::named(sql, &name)? else { return Ok(Vec::new()) };
     let by_provider = user.info.oidc.map(|identity| format!("{name} can still log in through {}", identity.provider));
@@ -169,7 +174,7 @@ pub fn other_logins(sql: &mut Sql<'_>, principal: &str) -> Result<Vec<String>> {
 }
 
 /// Names the users of a provider who need none of its tokens to get in.
-pub fn provider_removal(sql: &mut Sql<'_>, provider: &str) -> Result<Vec<String>> {
+pub(super) fn provider_removal(sql: &mut Sql<'_>, provider: &str) -> Result<Vec<String>> {
     let mut notices = Vec::new();
     for user in users::all(sql)? {
         if user.info.oidc.is_none_or(|identity| identity.provider != provider) {
@@ -185,7 +190,7 @@ pub fn provider_removal(sql: &mut Sql<'_>, provider: &str) -> Result<Vec<String>
 }
 
 /// Names the grants that restores have brought back after a revision, on the files that `may_see` accepts.
-pub fn restored_grants(
+pub(super) fn restored_grants(
     sql: &mut Sql<'_>,
     tree: &Tree,
     after_revision: u64,

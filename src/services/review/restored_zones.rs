@@ -40,14 +40,14 @@ fn carry_over(sql: &mut Sql<'_>, restored: &RestoredZone) -> Result<()> {
 
 /// Carries the records over to each restored zone, once. A copy that is restored beside its original gets none until that
 /// is gone from this node.
-pub fn follow_restored_zones(parts: &Parts) -> Result<()> {
+pub(crate) fn follow_restored_zones(parts: &Parts) -> Result<()> {
     if !parts.host.has_records() {
         return Ok(());
     }
     for (_, zone) in parts.host.fs().router().zones() {
         let Some(bytes) = read(&*zone, |state| state.get(Table::Sys, &keys::sys(ZoneOrigin::KEY)))? else { continue };
         let restored = RestoredZone { id: zone.info().id, origin: model::decode(ZoneOrigin::KEY, &bytes)? };
-        let counter = format!("zone_followed:{}", hex(&restored.id));
+        let counter = format!("zone_followed:{}", hex(restored.id));
         let is_original_shown = parts.tree.zone_sites()?.values().any(|site| site.id == restored.origin.zone);
         if is_original_shown || parts.db.read()?.counter(&counter)?.is_some() {
             continue;

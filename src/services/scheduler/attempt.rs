@@ -25,7 +25,7 @@ const OUTPUT_INTERVAL: Duration = Duration::from_millis(250);
 const CONTEXT_DIR: &str = "context";
 
 /// An attempt whose lease this node holds.
-pub struct Attempt {
+pub(crate) struct Attempt {
     /// The job as it was when the attempt started.
     pub job: Job,
     /// Why it has to end early.

@@ -85,7 +85,7 @@ fn answer(scheduler: &Scheduler, call: Call<'_>, request: &JobRequest) -> Result
 
 /// Checks a job, and returns it with the bundles to store for it. Without other rights it may change `default_dir`,
 /// a path from the volume's root. `variables` are those that its manifest can use.
-pub fn job_definition(
+pub(crate) fn job_definition(
     scheduler: &Scheduler,
     call: Call<'_>,
     spec: &JobSpec,

@@ -9,14 +9,14 @@ use crate::tasks::{Confinement, Program};
 use crate::tree::Tree;
 
 /// How often a job may lose its worker. These attempts use up no retry, but the job may be what kills its workers.
-pub const MAX_INTERRUPTIONS: u64 = 20;
+const MAX_INTERRUPTIONS: u64 = 20;
 const MAX_BACKOFF_MS: u64 = 3600 * 1000;
 /// Older attempts are dropped from the record.
-pub const KEPT_ATTEMPTS: usize = 128;
+const KEPT_ATTEMPTS: usize = 128;
 
 /// What a job runs, and how. A trigger has one for all its jobs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Definition {
+pub(crate) struct Definition {
     pub program: Program,
     pub rights: Confinement,
     /// The digest of the pinned manifest.
@@ -35,14 +35,14 @@ pub struct Definition {
 
 /// The trigger that has submitted a job.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Origin {
+pub(crate) struct Origin {
     /// That trigger, after those whose jobs led to it.
     pub triggers: Vec<String>,
 }
 
 /// A job to submit. The bundles that it names must be stored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct NewJob {
+pub(crate) struct NewJob {
     pub definition: Definition,
     pub variables: Variables,
     pub key: Option<String>,
@@ -53,12 +53,12 @@ pub struct NewJob {
 }
 
 impl NewJob {
-    pub fn of(definition: Definition) -> NewJob {
+    pub(crate) fn of(definition: Definition) -> NewJob {
         NewJob { definition, variables: Variables::new(), key: None, origin: None, rerun_of: None, inputs: None }
     }
 
     /// Its variables on this node, where its zone may have another path.
-    pub fn local_variables(&self, tree: &Tree) -> Result<Variables> {
+    pub(super) fn local_variables(&self, tree: &Tree) -> Result<Variables> {
         let mut variables = self.variables.clone();
         if let Some(path) = variables.get_mut("event.path") {
             *path = self.definition.rights.import_path(&path.0, tree)?;
@@ -67,7 +67,7 @@ impl NewJob {
     }
 
     /// The digests of the bundles that it needs.
-    pub fn bundles(&self) -> impl Iterator<Item = &String> {
+    pub(super) fn bundles(&self) -> impl Iterator<Item = &String> {
         let script = self.definition.program.script.iter().map(|script| &script.bundle);
         let skills = self.inputs.iter().flat_map(|inputs| &inputs.skills).map(|skill| &skill.digest);
         script
@@ -78,7 +78,7 @@ impl NewJob {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Job {
+pub(crate) struct Job {
     pub id: u64,
     pub state: JobState,
     /// When a queued job can run, when a running one's lease expires, or when it ended.
@@ -100,7 +100,7 @@ pub struct Job {
 }
 
 impl Job {
-    pub fn new(id: u64, mark: u64, submitted: NewJob, now_ms: i64) -> Job {
+    pub(super) fn new(id: u64, mark: u64, submitted: NewJob, now_ms: i64) -> Job {
         Job {
             id,
             state: JobState::Queued,
@@ -118,34 +118,34 @@ impl Job {
         }
     }
 
-    pub fn definition(&self) -> &Definition {
+    pub(super) fn definition(&self) -> &Definition {
         &self.submitted.definition
     }
 
     /// The trigger that has submitted it.
-    pub fn trigger(&self) -> Option<&String> {
+    pub(super) fn trigger(&self) -> Option<&String> {
         self.submitted.origin.as_ref()?.triggers.last()
     }
 
     /// The number of the latest attempt, or 0.
-    pub fn attempt(&self) -> u64 {
+    pub(super) fn attempt(&self) -> u64 {
         self.attempts.last().map_or(0, |attempt| attempt.number)
     }
 
-    pub fn is_running(&self, attempt: u64) -> bool {
+    pub(super) fn is_running(&self, attempt: u64) -> bool {
         self.state == JobState::Running && self.attempt() == attempt
     }
 
     /// The zone in which the latest attempt may merge.
-    pub fn merge_zone(&self) -> Option<[u8; 16]> {
+    pub(super) fn merge_zone(&self) -> Option<[u8; 16]> {
         self.marked.filter(|(_, attempt)| *attempt == self.attempt()).map(|(zone, _)| zone)
     }
 
-    pub fn renew(&mut self, lease_sec: u64, now_ms: i64) {
+    pub(super) fn renew(&mut self, lease_sec: u64, now_ms: i64) {
         self.due_ms = now_ms.saturating_add_unsigned(lease_sec.saturating_mul(1000));
     }
 
-    pub fn start(&mut self, node: String, worker: Option<String>, lease_sec: u64, now_ms: i64) {
+    pub(super) fn start(&mut self, node: String, worker: Option<String>, lease_sec: u64, now_ms: i64) {
         let (number, detail) = (self.attempt() + 1, String::new());
         self.attempts.push(AttemptInfo {
             number,
@@ -163,7 +163,7 @@ impl Job {
     }
 
     /// Ends the latest attempt, which must no longer be able to merge.
-    pub fn conclude(&mut self, outcome: Outcome, detail: &str, now_ms: i64) {
+    pub(super) fn conclude(&mut self, outcome: Outcome, detail: &str, now_ms: i64) {
         if let Some(attempt) = self.attempts.last_mut() {
             (attempt.ended_ms, attempt.outcome, attempt.detail) = (Some(now_ms), Some(outcome), detail.to_owned());
         }
@@ -205,12 +205,12 @@ impl Job {
     }
 
     /// Queues the job again, with all its retries.
-    pub fn revive(&mut self, now_ms: i64) {
+    pub(super) fn revive(&mut self, now_ms: i64) {
         (self.state, self.due_ms, self.failures, self.interruptions) = (JobState::Queued, now_ms, 0, 0);
         self.conflicts = 0;
     }
 
-    pub fn into_info(self) -> JobInfo {
+    pub(super) fn into_info(self) -> JobInfo {
         let NewJob { definition, variables, key, origin, rerun_of, .. } = self.submitted;
         JobInfo {
             id: self.id,

@@ -7,7 +7,7 @@ mod job;
 mod policy;
 mod queue;
 mod remote;
-pub mod store;
+pub(crate) mod store;
 mod threads;
 
 use std::collections::HashMap;
@@ -28,14 +28,14 @@ use crate::triggers::Triggers;
 use crate::util::{Worker, random};
 
 use attempt::Attempt;
-pub use dispatch::job_definition;
-pub use job::{Definition, NewJob, Origin};
-pub use store::create_tables;
+pub(crate) use dispatch::job_definition;
+pub(crate) use job::{Definition, NewJob, Origin};
+pub(crate) use store::create_tables;
 
-pub const NAME: &str = "scheduler";
+const NAME: &str = "scheduler";
 
 /// What other services can ask of the scheduler.
-pub trait JobQueue: Send + Sync {
+pub(crate) trait JobQueue: Send + Sync {
     /// Adds a job in the caller's transaction. Returns its number, and whether it is new: a job whose owner already has
     /// one with that key is not added. Fails with [`Error::Refused`](crate::Error::Refused) if the queue is full.
     fn enqueue(&self, sql: &mut Sql<'_>, job: &NewJob) -> Result<(u64, bool)>;
@@ -45,7 +45,7 @@ pub trait JobQueue: Send + Sync {
     fn origin(&self, sql: &mut Sql<'_>, job: u64) -> Result<Option<Origin>>;
 }
 
-pub struct Scheduler {
+pub(crate) struct Scheduler {
     this: Weak<Scheduler>,
     parts: Parts,
     contexts: Arc<dyn ContextResolver>,
@@ -74,7 +74,11 @@ struct Counts {
 }
 
 impl Scheduler {
-    pub fn new(parts: Parts, contexts: Arc<dyn ContextResolver>, skills: Arc<dyn SkillCatalog>) -> Arc<Scheduler> {
+    pub(crate) fn new(
+        parts: Parts,
+        contexts: Arc<dyn ContextResolver>,
+        skills: Arc<dyn SkillCatalog>,
+    ) -> Arc<Scheduler> {
         Arc::new_cyclic(|this: &Weak<Scheduler>| Scheduler {
             this: this.clone(),
             triggers: Triggers::new(parts.clone(), this.clone()),

@@ -7,11 +7,11 @@ use std::collections::HashMap;
 use crate::api::jobs::Priority;
 
 /// Waiting this long is worth one priority.
-pub const AGING_MS: i64 = 10 * 60 * 1000;
+const AGING_MS: i64 = 10 * 60 * 1000;
 
 /// The first job of a lane: the queued jobs of one zone, owner and priority, in the order in which they become ready.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Head {
+pub(crate) struct Head {
     pub lane: String,
     pub zone: [u8; 16],
     pub owner: String,
@@ -21,19 +21,19 @@ pub struct Head {
 
 /// Remembers whose turn it was.
 #[derive(Default)]
-pub struct Turns {
+pub(crate) struct Turns {
     count: u64,
     last: HashMap<String, u64>,
 }
 
 impl Turns {
-    pub fn note(&mut self, owner: &str) {
+    pub(super) fn note(&mut self, owner: &str) {
         self.count += 1;
         self.last.insert(owner.to_owned(), self.count);
     }
 
     /// Returns the lanes that are ready, best first. `running` has the owner of each running job.
-    pub fn order(&self, mut heads: Vec<Head>, running: &[String], now_ms: i64) -> Vec<Head> {
+    pub(super) fn order(&self, mut heads: Vec<Head>, running: &[String], now_ms: i64) -> Vec<Head> {
         heads.retain(|head| head.ready_ms <= now_ms);
         heads.sort_by_cached_key(|head| {
             let share = running.iter().filter(|owner| **owner == head.owner).count();

@@ -24,7 +24,7 @@ const MAX_LISTED: u64 = 200;
 const MAX_DETAIL_CHARS: usize = 1024;
 const MAX_WAIT: Duration = Duration::from_secs(5);
 /// How often the record store is asked, if the bus announces nothing.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the jobs of a zone without a quorum are left to other nodes.
 const QUORUM_BACKOFF: Duration = Duration::from_secs(2);
 
@@ -82,7 +82,7 @@ impl Scheduler {
     }
 
     /// Adds a job with the bundles that it names.
-    pub fn submit(&self, new: &NewJob, files: &[Bundle]) -> Result<(u64, bool)> {
+    pub(super) fn submit(&self, new: &NewJob, files: &[Bundle]) -> Result<(u64, bool)> {
         if new.key.as_ref().is_some_and(|key| key.is_empty() || key.len() > MAX_KEY_BYTES) {
             return Err(invalid!("an idempotency key has 1 to {MAX_KEY_BYTES} bytes"));
         }
@@ -103,7 +103,7 @@ impl Scheduler {
         submitted.inspect(|_| self.announce())
     }
 
-    pub fn list(
+    pub(super) fn list(
         &self,
         owner: Option<&Identity>,
         state: Option<JobState>,
@@ -120,7 +120,7 @@ impl Scheduler {
     }
 
     /// Returns a job, after waiting a while for it to end.
-    pub fn show(&self, id: u64, owner: Option<&Identity>, wait: Duration) -> Result<JobInfo> {
+    pub(super) fn show(&self, id: u64, owner: Option<&Identity>, wait: Duration) -> Result<JobInfo> {
         let deadline = Instant::now() + wait.min(MAX_WAIT);
         loop {
             let (seen, job) = (self.parts.bus.count(Topic::Jobs), owned(&mut self.parts.db.read()?, id, owner)?);
@@ -133,11 +133,11 @@ impl Scheduler {
     }
 
     /// Returns the output of an attempt from an offset on, and the offset at which it really starts.
-    pub fn output(&self, job: u64, attempt: u64, offset: u64) -> Result<(u64, Vec<u8>)> {
+    pub(super) fn output(&self, job: u64, attempt: u64, offset: u64) -> Result<(u64, Vec<u8>)> {
         store::output(&mut self.parts.db.read()?, job, attempt, offset)
     }
 
-    pub fn cancel(&self, id: u64, owner: Option<&Identity>) -> Result<JobInfo> {
+    pub(super) fn cancel(&self, id: u64, owner: Option<&Identity>) -> Result<JobInfo> {
         self.change(id, owner, |_, job| {
             match job.state {
                 JobState::Queued => (job.state, job.due_ms) = (JobState::Cancelled, self.parts.clock().now_ms()),
@@ -149,7 +149,7 @@ impl Scheduler {
         })
     }
 
-    pub fn retry(&self, id: u64, owner: Option<&Identity>) -> Result<JobInfo> {
+    pub(super) fn retry(&self, id: u64, owner: Option<&Identity>) -> Result<JobInfo> {
         self.change(id, owner, |sql, job| match job.state {
             JobState::Dead | JobState::Cancelled => {
                 self.check_room(sql).map(|()| job.revive(self.parts.clock().now_ms()))
@@ -174,7 +174,7 @@ impl Scheduler {
         changed.inspect(|_| self.announce())
     }
 
-    pub fn rerun(&self, id: u64, owner: Option<&Identity>, same_context: bool) -> Result<(u64, bool)> {
+    pub(super) fn rerun(&self, id: u64, owner: Option<&Identity>, same_context: bool) -> Result<(u64, bool)> {
         let submitted = self.parts.db.transact(|sql| {
             let job = owned(sql, id, owner)?;
             let inputs =
@@ -188,7 +188,7 @@ impl Scheduler {
         submitted.inspect(|_| self.announce())
     }
 
-    pub fn configure(&self, change: &SettingsChange) -> Result<Settings> {
+    pub(super) fn configure(&self, change: &SettingsChange) -> Result<Settings> {
         if *change != SettingsChange::default() {
             self.parts.db.transact(|sql| store::configure(sql, &self.parts.host.node(), change))?;
             self.announce();

@@ -24,7 +24,7 @@ const MAX_NAME_BYTES: usize = 128;
 const MAX_LIMITS: usize = 4;
 
 /// The worker of one attempt.
-pub struct RemoteWorker {
+pub(crate) struct RemoteWorker {
     /// Comparing hashes tells nothing about the ticket through its timing.
     ticket_hash: String,
     lease: Duration,
@@ -44,13 +44,13 @@ struct State {
 }
 
 impl RemoteWorker {
-    pub fn is_overdue(&self) -> bool {
+    pub(super) fn is_overdue(&self) -> bool {
         let state = self.state.lock();
         state.exit.is_none() && state.heard.elapsed() > self.lease
     }
 
     /// Offers a command to the worker, and waits for it to end. Its views are closed afterwards.
-    pub fn run(&self, task: &Task, launch: Launch, watcher: &mut dyn Watcher) -> Exit {
+    pub(super) fn run(&self, task: &Task, launch: Launch, watcher: &mut dyn Watcher) -> Exit {
         // The worker enforces the timeout. This is for one that does not.
         let (started, allowed) =
             (Instant::now(), Duration::from_millis(launch.timeout_ms).saturating_add(2 * self.lease));
@@ -82,7 +82,7 @@ impl RemoteWorker {
 
 impl Scheduler {
     /// Waits a while for a job, and starts an attempt for a worker.
-    pub fn take(&self, name: &str, wait: Duration) -> Result<Option<Assignment>> {
+    pub(super) fn take(&self, name: &str, wait: Duration) -> Result<Option<Assignment>> {
         if name.is_empty() || name.len() > MAX_NAME_BYTES || printable(name).to_string() != name {
             return Err(invalid!("a worker's name has 1 to {MAX_NAME_BYTES} bytes, and no control characters"));
         }
@@ -125,7 +125,7 @@ impl Scheduler {
         work(attempt.filter(|attempt| self.may_continue(attempt))?.worker.as_ref()?)
     }
 
-    pub fn prepared(&self, ticket: &str) -> JobResponse {
+    pub(super) fn prepared(&self, ticket: &str) -> JobResponse {
         let launch = self.with_worker(ticket, |worker| {
             let mut state = worker.state.lock();
             state.heard = Instant::now();
@@ -136,7 +136,7 @@ impl Scheduler {
     }
 
     /// Returns whether the worker is to go on.
-    pub fn report(&self, ticket: &str, output: &[u8], exit: Option<Exit>) -> bool {
+    pub(super) fn report(&self, ticket: &str, output: &[u8], exit: Option<Exit>) -> bool {
         let report = |worker: &RemoteWorker| {
             let mut state = worker.state.lock();
             state.exit.is_none().then(|| {
@@ -151,7 +151,7 @@ impl Scheduler {
     }
 
     /// Records what a worker's command has done under its network rules and limits. Returns whether it may go on.
-    pub fn report_use(&self, ticket: &str, connections: &[Connection], limits_hit: &[String]) -> bool {
+    pub(super) fn report_use(&self, ticket: &str, connections: &[Connection], limits_hit: &[String]) -> bool {
         let report = |worker: &RemoteWorker| {
             let mut state = worker.state.lock();
             state.limits_hit.extend(limits_hit.iter().take(MAX_LIMITS).map(|limit| printable(limit).to_string()));
@@ -163,13 +163,13 @@ impl Scheduler {
     }
 
     /// Returns the principal and the Unix user of a ticket's command, while that may run.
-    pub fn ticket_holder(&self, ticket: &str) -> Result<(String, HostUser)> {
+    pub(crate) fn ticket_holder(&self, ticket: &str) -> Result<(String, HostUser)> {
         let describe = |(task, launch): &(Task, Launch)| (task.identity.name.clone(), launch.user);
         self.with_worker(ticket, |worker| worker.state.lock().command.as_ref().map(describe)).ok_or_else(ended)
     }
 
     /// Opens the view of a ticket's command. It closes when the command ends.
-    pub fn open_view(&self, ticket: &str) -> Result<View> {
+    pub(crate) fn open_view(&self, ticket: &str) -> Result<View> {
         let open = |worker: &RemoteWorker| {
             let task = worker.state.lock().command.as_ref()?.0.clone();
             let (view, mut state) = (self.parts.tasks.open(&task), worker.state.lock());

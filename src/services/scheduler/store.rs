@@ -14,10 +14,10 @@ use crate::tasks::{Identity, bundles};
 use crate::util::hex;
 
 /// Of an attempt's output, the end is kept.
-pub const MAX_OUTPUT_BYTES: u64 = 1 << 20;
+pub(super) const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 const COLUMNS: [&str; 7] = ["id", "state", "lane", "due_ms", "owner", "idempotency", "record"];
 
-pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     let key = ColumnDef::new("idempotency").text().unique_key().take();
     let columns = [number("id"), text("state"), text("lane"), number("due_ms"), text("owner"), key, text("record")];
     sql.define(&table("jobs", columns, &["id"]))?;
@@ -27,12 +27,12 @@ pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
 }
 
 /// The holder of a job's bundles.
-pub fn holder(id: u64) -> String {
+pub(super) fn holder(id: u64) -> String {
     format!("job:{id}")
 }
 
 /// With the id, a new user does not inherit the jobs of a removed one.
-pub fn owner_key(owner: &Identity) -> String {
+fn owner_key(owner: &Identity) -> String {
     format!("{}/{}", owner.name, owner.id)
 }
 
@@ -44,13 +44,13 @@ fn jobs(condition: Expr) -> SelectStatement {
     select("jobs", &["record"]).and_where(condition).take()
 }
 
-pub fn put(sql: &mut Sql<'_>, job: &Job) -> Result<()> {
+pub(super) fn put(sql: &mut Sql<'_>, job: &Job) -> Result<()> {
     let (definition, owner) = (job.definition(), owner_key(&job.definition().rights.added_by));
     // A trigger that is at its limit must not hold up its owner's other jobs.
     let limited =
         job.trigger().filter(|_| definition.concurrency.is_some()).map_or_else(String::new, |name| format!(" {name}"));
     let lane = match job.state {
-        JobState::Queued => format!("{} {} {owner}{limited}", hex(&definition.rights.zone), definition.priority),
+        JobState::Queued => format!("{} {} {owner}{limited}", hex(definition.rights.zone), definition.priority),
         _ => String::new(),
     };
     let key = job.submitted.key.as_ref().map(|key| format!("{owner} {key}"));
@@ -66,19 +66,19 @@ pub fn put(sql: &mut Sql<'_>, job: &Job) -> Result<()> {
     sql.put("jobs", &COLUMNS, 1, vec![row])
 }
 
-pub fn get(sql: &mut Sql<'_>, id: u64) -> Result<Option<Job>> {
+pub(super) fn get(sql: &mut Sql<'_>, id: u64) -> Result<Option<Job>> {
     sql.row(&jobs(column("id").eq(id)), Fields::json)
 }
 
-pub fn unknown(id: u64) -> Error {
+pub(super) fn unknown(id: u64) -> Error {
     refused!(NotFound, "there is no job {id}").hint("`nexus-fuse job ls` lists them")
 }
 
-pub fn with_key(sql: &mut Sql<'_>, owner: &Identity, key: &str) -> Result<Option<Job>> {
+pub(super) fn with_key(sql: &mut Sql<'_>, owner: &Identity, key: &str) -> Result<Option<Job>> {
     sql.row(&jobs(column("idempotency").eq(format!("{} {key}", owner_key(owner)))), Fields::json)
 }
 
-pub fn list(
+pub(crate) fn list(
     sql: &mut Sql<'_>,
     owner: Option<&Identity>,
     state: Option<JobState>,
@@ -92,30 +92,30 @@ pub fn list(
     sql.rows(query.order_by("id", Order::Desc).limit(limit), Fields::json)
 }
 
-pub fn running(sql: &mut Sql<'_>) -> Result<Vec<Job>> {
+pub(super) fn running(sql: &mut Sql<'_>) -> Result<Vec<Job>> {
     sql.rows(&jobs(in_state(JobState::Running)), Fields::json)
 }
 
 /// The owner of each job whose lease has not expired. A job that no node can take back must not block the others.
-pub fn running_owners(sql: &mut Sql<'_>, now_ms: i64) -> Result<Vec<String>> {
+pub(super) fn running_owners(sql: &mut Sql<'_>, now_ms: i64) -> Result<Vec<String>> {
     sql.rows(
         select("jobs", &["owner"]).and_where(in_state(JobState::Running).and(column("due_ms").gte(now_ms))),
         Fields::text,
     )
 }
 
-pub fn count(sql: &mut Sql<'_>, state: JobState) -> Result<u64> {
+pub(super) fn count(sql: &mut Sql<'_>, state: JobState) -> Result<u64> {
     Ok(sql.row(select("jobs", &[]).expr(column("id").count()).and_where(in_state(state)), Fields::count)?.unwrap_or(0))
 }
 
 /// Counts the jobs that have died since a time.
-pub fn count_dead_since(sql: &mut Sql<'_>, since_ms: i64) -> Result<u64> {
+pub(super) fn count_dead_since(sql: &mut Sql<'_>, since_ms: i64) -> Result<u64> {
     let is_recent = in_state(JobState::Dead).and(column("due_ms").gte(since_ms));
     Ok(sql.row(select("jobs", &[]).expr(column("id").count()).and_where(is_recent), Fields::count)?.unwrap_or(0))
 }
 
 /// Returns the first job of each lane, by skipping from one lane to the next in the index.
-pub fn heads(sql: &mut Sql<'_>) -> Result<Vec<Head>> {
+pub(super) fn heads(sql: &mut Sql<'_>) -> Result<Vec<Head>> {
     let mut heads = Vec::<Head>::new();
     loop {
         let after = column("lane").gt(heads.last().map_or("", |head| &head.lane));
@@ -142,7 +142,7 @@ pub fn heads(sql: &mut Sql<'_>) -> Result<Vec<Head>> {
 }
 
 /// Returns since when a job has been ready, if that is for longer than a lease while none is running.
-pub fn unattended_since_ms(sql: &mut Sql<'_>, node: &str) -> Result<Option<i64>> {
+pub(crate) fn unattended_since_ms(sql: &mut Sql<'_>, node: &str) -> Result<Option<i64>> {
     let Some(ready_ms) = heads(sql)?.iter().map(|head| head.ready_ms).min() else { return Ok(None) };
     let now_ms = sql.clock().now_ms();
     let since_ms = now_ms.saturating_sub_unsigned(settings(sql, node)?.lease_sec * 1000);
@@ -155,14 +155,14 @@ pub fn unattended_since_ms(sql: &mut Sql<'_>, node: &str) -> Result<Option<i64>>
 }
 
 /// Locks the first ready job of a lane that no other node is taking.
-pub fn lock_first(sql: &mut Sql<'_>, lane: &str, now_ms: i64) -> Result<Option<Job>> {
+pub(super) fn lock_first(sql: &mut Sql<'_>, lane: &str, now_ms: i64) -> Result<Option<Job>> {
     let mut query = jobs(in_state(JobState::Queued).and(column("lane").eq(lane)).and(column("due_ms").lte(now_ms)));
     query.order_by_columns([("due_ms", Order::Asc), ("id", Order::Asc)]).limit(1);
     sql.row(query.lock_with_behavior(LockType::Update, LockBehavior::SkipLocked), Fields::json)
 }
 
 /// Deletes some of the jobs that ended before a time, and returns them.
-pub fn prune(sql: &mut Sql<'_>, before_ms: i64) -> Result<Vec<Job>> {
+pub(super) fn prune(sql: &mut Sql<'_>, before_ms: i64) -> Result<Vec<Job>> {
     let has_ended = column("state")
         .is_in([JobState::Succeeded, JobState::Dead, JobState::Cancelled].map(|state| state.to_string()));
     let old: Vec<Job> = sql.rows(
@@ -182,7 +182,7 @@ fn output_of(job: u64, attempt: u64) -> Expr {
 }
 
 /// Stores output that ends at the offset `end`, and drops what lies too far before it.
-pub fn add_output(sql: &mut Sql<'_>, job: u64, attempt: u64, end: u64, content: &[u8]) -> Result<()> {
+pub(super) fn add_output(sql: &mut Sql<'_>, job: u64, attempt: u64, end: u64, content: &[u8]) -> Result<()> {
     let row = vec![job.into(), attempt.into(), end.into(), content.into()];
     sql.put("job_output", &["job", "attempt", "end_offset", "content"], 3, vec![row])?;
     let is_old = column("end_offset").lte(end.saturating_sub(MAX_OUTPUT_BYTES));
@@ -190,12 +190,12 @@ pub fn add_output(sql: &mut Sql<'_>, job: u64, attempt: u64, end: u64, content: 
 }
 
 /// Deletes the output of the attempts before `first`.
-pub fn drop_output(sql: &mut Sql<'_>, job: u64, first: u64) -> Result<()> {
+pub(super) fn drop_output(sql: &mut Sql<'_>, job: u64, first: u64) -> Result<()> {
     sql.delete("job_output", column("job").eq(job).and(column("attempt").lt(first))).map(drop)
 }
 
 /// Returns the output from `offset` on, as far as it is kept, and the offset at which that starts.
-pub fn output(sql: &mut Sql<'_>, job: u64, attempt: u64, offset: u64) -> Result<(u64, Vec<u8>)> {
+pub(super) fn output(sql: &mut Sql<'_>, job: u64, attempt: u64, offset: u64) -> Result<(u64, Vec<u8>)> {
     let mut query = select("job_output", &["end_offset", "content"]);
     query.and_where(output_of(job, attempt).and(column("end_offset").gt(offset))).order_by("end_offset", Order::Asc);
     let parts = sql.rows(&query, |row| Ok((row.count()?, row.bytes()?)))?;
@@ -211,7 +211,7 @@ fn setting_names(node: &str) -> [String; 5] {
         .map(|name| format!("jobs_{name}"))
 }
 
-pub fn settings(sql: &mut Sql<'_>, node: &str) -> Result<Settings> {
+pub(super) fn settings(sql: &mut Sql<'_>, node: &str) -> Result<Settings> {
     let names = setting_names(node);
     let mut query = select("counters", &["name", "value"]);
     let stored = sql.rows(query.and_where(column("name").is_in(&names)), |row| Ok((row.text()?, row.count()?)))?;
@@ -226,7 +226,7 @@ pub fn settings(sql: &mut Sql<'_>, node: &str) -> Result<Settings> {
     })
 }
 
-pub fn configure(sql: &mut Sql<'_>, node: &str, change: &SettingsChange) -> Result<()> {
+pub(super) fn configure(sql: &mut Sql<'_>, node: &str, change: &SettingsChange) -> Result<()> {
     let SettingsChange { concurrency, slots, lease_sec, max_queued, retention_sec } = *change;
     if [lease_sec, max_queued, retention_sec].contains(&Some(0)) || lease_sec.is_some_and(|sec| sec > 3600) {
         return Err(invalid!("the lease must be 1s to 1h, and the queue and the retention cannot be zero"));

@@ -25,7 +25,7 @@ const PAUSE_STEP: Duration = Duration::from_millis(100);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The background thread.
-pub fn run(search: &Search) {
+pub(super) fn run(search: &Search) {
     let mut cleanup_at = Instant::now();
     work::run(search, Work::Vectors, embed, || {
         if cleanup_at <= Instant::now() {

@@ -29,23 +29,23 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An endpoint that has answered.
 #[derive(Serialize, Deserialize)]
-pub struct Model {
+pub(crate) struct Model {
     pub endpoint: Endpoint,
     dimensions: usize,
 }
 
 /// A vector of length 1, as text such as `[0.6,0.8]`.
-pub struct Vector(pub String);
+pub(crate) struct Vector(pub String);
 
 /// Why a request failed.
-pub struct Failure {
+pub(crate) struct Failure {
     reason: String,
     pub cause: Cause,
 }
 
 /// What may help after a failure.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Cause {
+pub(crate) enum Cause {
     /// Other, fewer or shorter texts may be accepted.
     Input,
     /// The endpoint asks for a pause of this length.
@@ -67,10 +67,10 @@ impl From<Failure> for Error {
 
 impl Model {
     /// A text that every model accepts.
-    pub const PROBE: &str = "Hello";
+    pub(super) const PROBE: &str = "Hello";
 
     /// Checks the settings, and learns the length of the vectors from a first request.
-    pub fn probe(endpoint: &Endpoint, may_continue: &dyn Fn() -> bool) -> Result<Model> {
+    pub(super) fn probe(endpoint: &Endpoint, may_continue: &dyn Fn() -> bool) -> Result<Model> {
         let Endpoint { url, model, key, timeout_sec } = endpoint;
         let length = url.len() + model.len() + key.as_ref().map_or(0, |key| key.to_string().len());
         if model.is_empty() || length > MAX_SETTINGS_BYTES || !(1..=MAX_TIMEOUT_SEC).contains(timeout_sec) {
@@ -85,16 +85,16 @@ impl Model {
     }
 
     /// Whether the vectors of both can be compared.
-    pub fn is_like(&self, other: &Model) -> bool {
+    pub(super) fn is_like(&self, other: &Model) -> bool {
         (&self.endpoint.model, self.dimensions) == (&other.endpoint.model, other.dimensions)
     }
 
-    pub fn timeout(&self) -> Duration {
+    pub(super) fn timeout(&self) -> Duration {
         Duration::from_secs(self.endpoint.timeout_sec)
     }
 
     /// Returns a vector for each text.
-    pub fn embed(&self, texts: &[&str], may_continue: &dyn Fn() -> bool) -> Result<Vec<Vector>, Failure> {
+    pub(super) fn embed(&self, texts: &[&str], may_continue: &dyn Fn() -> bool) -> Result<Vec<Vector>, Failure> {
         let format = |numbers: Vec<f64>| match numbers.len() {
             length if length != self.dimensions => {
                 Err(format!("it sent a vector of {length} numbers instead of {}", self.dimensions).into())

@@ -43,7 +43,7 @@ const OPS: [&str; 13] = [
 ];
 
 /// The background thread. It begins with a scan, since a file that was open in a crash has no event for its last writes.
-pub fn run(search: &Search) {
+pub(super) fn run(search: &Search) {
     let (bus, request) = (&search.parts.bus, |(_, index): &(PathBuf, Index)| search.request_scan(index.id).map(drop));
     while search.indexes(Path::new("/")).and_then(|all| all.iter().try_for_each(request)).is_err()
         && !search.is_stopping()
@@ -95,7 +95,7 @@ fn update(search: &Search, index: &Index) -> Result<bool> {
 }
 
 /// What an index covers on this node.
-pub struct Area<'a> {
+pub(crate) struct Area<'a> {
     tree: &'a Tree,
     pub dir: PathBuf,
     sites: BTreeMap<ZoneIndex, ZoneSite>,
@@ -104,7 +104,7 @@ pub struct Area<'a> {
 impl<'a> Area<'a> {
     /// Returns `None` if this node does not show the index. One in a replicated zone stays in that zone, because the
     /// members may show different zones below it.
-    pub fn of(tree: &'a Tree, index: &Index) -> Result<Option<Area<'a>>> {
+    pub(super) fn of(tree: &'a Tree, index: &Index) -> Result<Option<Area<'a>>> {
         let mut sites = tree.zone_sites()?;
         let Some(dir) = index.dir(&sites) else { return Ok(None) };
         let is_local = tree.zone_index(&index.zone) == Some(FileId::ROOT.zone());
@@ -114,7 +114,7 @@ impl<'a> Area<'a> {
         Ok(Some(Area { tree, dir, sites }))
     }
 
-    pub fn zones(&self) -> Vec<[u8; 16]> {
+    pub(super) fn zones(&self) -> Vec<[u8; 16]> {
         self.sites.values().map(|site| site.id).cold_collect::<BTreeSet<_>>().into_iter().collect()
     }
 

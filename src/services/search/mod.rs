@@ -33,13 +33,14 @@ use crate::util::Worker;
 use endpoint::Model;
 use query::Question;
 use reader::Reader;
-pub use store::{Index, create_tables, has_index_of};
+use store::Index;
+pub(crate) use store::{create_tables, has_index_of};
 
-pub const NAME: &str = "search";
+const NAME: &str = "search";
 const MAX_INDEXES: usize = 64;
 
 /// A file that a search has found.
-pub struct Hit {
+pub(crate) struct Hit {
     /// From the volume's root.
     pub path: PathBuf,
     /// The first line of the excerpt, from 1.
@@ -48,7 +49,7 @@ pub struct Hit {
 }
 
 /// What other services can ask of the index.
-pub trait SearchIndex: Send + Sync {
+pub(crate) trait SearchIndex: Send + Sync {
     /// Returns the best files below a directory, one hit each and best first, of those that `is_visible` accepts. Equal
     /// scores are ordered by path. Excerpts are read from the live files, past all guards. Fails if no index overlaps
     /// the directory.
@@ -75,7 +76,7 @@ impl SearchIndex for Search {
     }
 }
 
-pub struct Search {
+pub(crate) struct Search {
     this: Weak<Search>,
     parts: Parts,
     counts: Counts,
@@ -95,7 +96,7 @@ struct Counts {
 }
 
 impl Search {
-    pub fn new(parts: Parts) -> Arc<Search> {
+    pub(crate) fn new(parts: Parts) -> Arc<Search> {
         let (counts, is_stopping, threads) = Default::default();
         Arc::new_cyclic(|this| Search { this: this.clone(), parts, counts, is_stopping, threads })
     }
@@ -105,7 +106,7 @@ impl Search {
     }
 
     /// Returns the indexes above, at and below a path, each with its directory, in the order of those.
-    pub fn indexes(&self, overlapping: &Path) -> Result<Vec<(PathBuf, Index)>> {
+    fn indexes(&self, overlapping: &Path) -> Result<Vec<(PathBuf, Index)>> {
         self.select(store::indexes(&mut self.parts.db.read()?)?, overlapping)
     }
 
@@ -119,7 +120,7 @@ impl Search {
     }
 
     /// Starts to index a directory. One that has an index is scanned again.
-    pub fn add(&self, dir: &Path, added_by: &Identity) -> Result<Index> {
+    fn add(&self, dir: &Path, added_by: &Identity) -> Result<Index> {
         let sites = self.parts.tree.zone_sites()?;
         let around = sites.values().filter_map(|site| Some((site.id, dir.strip_prefix(&site.path).ok()?)));
         let (zone, path) =
@@ -139,7 +140,7 @@ impl Search {
     }
 
     /// Hides an index at once. Its rows are deleted in the background.
-    pub fn remove(&self, id: u64) -> Result<()> {
+    fn remove(&self, id: u64) -> Result<()> {
         self.parts.revision.change(|sql| {
             let index = store::change(sql, id, |index| index.is_removed = true)?;
             closes::unsubscribe(sql, &index.subscriber())
@@ -149,13 +150,13 @@ impl Search {
     }
 
     /// Has an index compared with its files, and failed work tried again at once.
-    pub fn request_scan(&self, id: u64) -> Result<Index> {
+    fn request_scan(&self, id: u64) -> Result<Index> {
         let index = self.parts.db.transact(|sql| store::change(sql, id, Index::request_scan))?;
         self.parts.bus.signal(Topic::Log);
         Ok(index)
     }
 
-    pub fn describe(&self, index: &Index, path: RawPath) -> Result<IndexInfo> {
+    fn describe(&self, index: &Index, path: RawPath) -> Result<IndexInfo> {
         let mut sql = self.parts.db.read()?;
         let files_to_embed = store::model(&mut sql)?.map(|_| store::count_unembedded(&mut sql, index)).transpose()?;
         Ok(IndexInfo {
@@ -172,12 +173,12 @@ impl Search {
         })
     }
 
-    pub fn endpoint(&self) -> Result<Option<Endpoint>> {
+    fn endpoint(&self) -> Result<Option<Endpoint>> {
         Ok(store::model(&mut self.parts.db.read()?)?.map(|model| model.endpoint))
     }
 
     /// Tests an endpoint, and uses it from now on. The vectors of another model are deleted.
-    pub fn set_endpoint(&self, endpoint: Option<&Endpoint>) -> Result<()> {
+    fn set_endpoint(&self, endpoint: Option<&Endpoint>) -> Result<()> {
         if endpoint.is_some() {
             self.parts.host.records().and_then(|store| store.enable_vectors()).map_err(Error::Store)?;
         }

@@ -20,7 +20,7 @@ const MAX_HITS: usize = 1000;
 const K1: f64 = 1.2;
 const B: f64 = 0.75;
 
-pub struct Question<'a> {
+pub(crate) struct Question<'a> {
     pub query: &'a str,
     pub is_semantic: bool,
     /// From the volume's root.
@@ -34,7 +34,7 @@ type Ranking<T> = BTreeMap<PathBuf, (f64, File, T)>;
 type Filter<'a> = dyn Fn(&Path, &File) -> Result<bool> + 'a;
 
 impl Search {
-    pub fn answer(
+    pub(super) fn answer(
         &self,
         question: &Question<'_>,
         is_visible: &dyn Fn(&Path) -> bool,

@@ -17,14 +17,14 @@ use crate::tree::Tree;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-pub enum Reader {
+pub(crate) enum Reader {
     /// Checks no rights, and leaves no event.
     Direct,
     View(Arc<dyn FileSystem>, FileId),
 }
 
 impl Reader {
-    pub fn through(view: &View, tree: &Tree) -> Result<Reader> {
+    pub(super) fn through(view: &View, tree: &Tree) -> Result<Reader> {
         view.wrap(view.base(tree.fs()), Path::new("/")).map(|(fs, root)| Reader::View(fs, root))
     }
 
@@ -59,13 +59,13 @@ impl Reader {
 }
 
 /// Returns an indexed file, unless it has left `path`.
-pub fn still_at(tree: &Tree, path: &Path, file: &File) -> Result<Option<Attr>> {
+pub(super) fn still_at(tree: &Tree, path: &Path, file: &File) -> Result<Option<Attr>> {
     let is_it = |found: &Attr| tree.key(found.node).is_ok_and(|key| key.to_string() == file.inode);
     Ok(existing(tree.resolve(path))?.filter(|found| found.inode.kind == FileKind::Regular && is_it(found)))
 }
 
 /// Turns the errors that mean that there is no such file for the reader into `None`.
-pub fn existing<T>(result: Result<T>) -> Result<Option<T>> {
+pub(super) fn existing<T>(result: Result<T>) -> Result<Option<T>> {
     use KernelError::*;
     match result {
         Err(Error::Volume(NotFound | Stale | NotDirectory | NameTooLong | Remote | AccessDenied | NotPermitted)) => {
@@ -76,6 +76,6 @@ pub fn existing<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 /// Whether reading the file again would not help.
-pub fn is_damage(error: &Error) -> bool {
+pub(super) fn is_damage(error: &Error) -> bool {
     matches!(error, Error::Volume(KernelError::Io(_) | KernelError::Corrupt(_)))
 }

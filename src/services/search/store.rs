@@ -35,7 +35,7 @@ const SERIAL_BITS: u32 = 40;
 /// The most values in one `IN` list.
 const LIST_ITEMS: usize = 64;
 
-pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(&table(INDEXES, [number("id"), text("record")], &["id"]))?;
     let columns = [
         number("id"),
@@ -57,7 +57,7 @@ pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
 
 /// An indexed directory.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Index {
+pub(crate) struct Index {
     pub id: u64,
     pub added_by: Identity,
     pub(super) zone: [u8; 16],
@@ -82,7 +82,7 @@ pub struct Index {
 
 /// The state of one kind of background work on an index.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Progress {
+pub(crate) struct Progress {
     /// The node that holds the lease, and when that expires.
     pub lease: Option<(String, i64)>,
     pub error: Option<String>,
@@ -118,16 +118,16 @@ impl Index {
     }
 }
 
-pub fn indexes(sql: &mut Sql<'_>) -> Result<Vec<Index>> {
+pub(super) fn indexes(sql: &mut Sql<'_>) -> Result<Vec<Index>> {
     sql.rows(select(INDEXES, &["record"]).order_by("id", Order::Asc), Fields::json)
 }
 
 /// Whether a principal has added any of the indexes.
-pub fn has_index_of(sql: &mut Sql<'_>, adder: &Identity) -> Result<bool> {
+pub(crate) fn has_index_of(sql: &mut Sql<'_>, adder: &Identity) -> Result<bool> {
     Ok(indexes(sql)?.iter().any(|index| index.added_by == *adder && !index.is_removed))
 }
 
-pub fn add_index(sql: &mut Sql<'_>, zone: [u8; 16], path: &Path, added_by: &Identity) -> Result<Index> {
+pub(super) fn add_index(sql: &mut Sql<'_>, zone: [u8; 16], path: &Path, added_by: &Identity) -> Result<Index> {
     let id = sql.counter(LAST_INDEX)?.unwrap_or(0) + 1;
     sql.set_counter(LAST_INDEX, id)?;
     let index = Index {
@@ -153,29 +153,29 @@ pub fn add_index(sql: &mut Sql<'_>, zone: [u8; 16], path: &Path, added_by: &Iden
 }
 
 /// Fails with `NotFound` if the index is gone.
-pub fn index(sql: &mut Sql<'_>, id: u64) -> Result<Index> {
+pub(super) fn index(sql: &mut Sql<'_>, id: u64) -> Result<Index> {
     let found = sql.row(select(INDEXES, &["record"]).and_where(column("id").eq(id)), Fields::json)?;
     Ok(found.ok_or(KernelError::NotFound)?)
 }
 
-pub fn put_index(sql: &mut Sql<'_>, index: &Index) -> Result<()> {
+pub(super) fn put_index(sql: &mut Sql<'_>, index: &Index) -> Result<()> {
     sql.put(INDEXES, &["id", "record"], 1, vec![vec![index.id.into(), to_json(index)?.into()]])
 }
 
-pub fn change(sql: &mut Sql<'_>, id: u64, change: impl FnOnce(&mut Index)) -> Result<Index> {
+pub(super) fn change(sql: &mut Sql<'_>, id: u64, change: impl FnOnce(&mut Index)) -> Result<Index> {
     let mut index = index(sql, id)?;
     change(&mut index);
     put_index(sql, &index).map(|()| index)
 }
 
-pub fn delete_index(sql: &mut Sql<'_>, index: &Index) -> Result<()> {
+pub(super) fn delete_index(sql: &mut Sql<'_>, index: &Index) -> Result<()> {
     index.feed().remove(sql)?;
     sql.delete(INDEXES, column("id").eq(index.id)).map(drop)
 }
 
 /// A file as it was when it was read.
 #[derive(Clone)]
-pub struct File {
+pub(crate) struct File {
     pub id: u64,
     /// From the index's directory, with a slash before each name.
     pub path: Vec<u8>,
@@ -196,12 +196,12 @@ impl File {
 }
 
 /// Returns the stored form of a path below an index's directory. It is empty for the directory and those above it.
-pub fn path_key(dir: &Path, path: &Path) -> Vec<u8> {
+pub(super) fn path_key(dir: &Path, path: &Path) -> Vec<u8> {
     names(path).skip(names(dir).count()).flat_map(|name| b"/".iter().chain(name)).copied().collect()
 }
 
 /// Returns the files at and below a path.
-pub fn files(sql: &mut Sql<'_>, index: &Index, path: &[u8]) -> Result<Vec<File>> {
+pub(super) fn files(sql: &mut Sql<'_>, index: &Index, path: &[u8]) -> Result<Vec<File>> {
     let (with, mut query) = (|last: &[u8]| [path, last].concat(), select(FILES, &FILE_COLUMNS));
     query.and_where(column("index_id").eq(index.id));
     // The character `0` follows the slash.
@@ -210,14 +210,14 @@ pub fn files(sql: &mut Sql<'_>, index: &Index, path: &[u8]) -> Result<Vec<File>>
 }
 
 /// Returns the files that have a word, each with the number of its uses.
-pub fn files_with(sql: &mut Sql<'_>, index: &Index, word: &str) -> Result<Vec<(File, u64)>> {
+pub(super) fn files_with(sql: &mut Sql<'_>, index: &Index, word: &str) -> Result<Vec<(File, u64)>> {
     let mut query = select(WORDS, &FILE_COLUMNS);
     query.column("uses").inner_join(FILES, column("id").equals("file"));
     query.and_where(column("word").eq(word)).and_where(index.ids_after("file", 0));
     sql.rows(&query, |row| Ok((File::parse(row)?, row.count()?)))
 }
 
-pub fn add_file(sql: &mut Sql<'_>, index: &mut Index, file: &File, words: &BTreeMap<String, u64>) -> Result<()> {
+pub(super) fn add_file(sql: &mut Sql<'_>, index: &mut Index, file: &File, words: &BTreeMap<String, u64>) -> Result<()> {
     index.last_file += 1;
     index.bytes += file.size;
     *if file.words > 0 { &mut index.files } else { &mut index.skipped } += 1;
@@ -228,7 +228,7 @@ pub fn add_file(sql: &mut Sql<'_>, index: &mut Index, file: &File, words: &BTree
     sql.insert(WORDS, &["word", "file", "uses"], rows.collect())
 }
 
-pub fn remove_file(sql: &mut Sql<'_>, index: &mut Index, file: &File) -> Result<()> {
+pub(super) fn remove_file(sql: &mut Sql<'_>, index: &mut Index, file: &File) -> Result<()> {
     let count = if file.words > 0 { &mut index.files } else { &mut index.skipped };
     (*count, index.bytes) = (count.saturating_sub(1), index.bytes.saturating_sub(file.size));
     sql.delete(WORDS, column("file").eq(file.id))?;
@@ -236,12 +236,12 @@ pub fn remove_file(sql: &mut Sql<'_>, index: &mut Index, file: &File) -> Result<
     sql.delete(FILES, column("id").eq(file.id)).map(drop)
 }
 
-pub fn model(sql: &mut Sql<'_>) -> Result<Option<Model>> {
+pub(super) fn model(sql: &mut Sql<'_>) -> Result<Option<Model>> {
     sql.row(&select(MODEL, &["record"]), Fields::json)
 }
 
 /// Also ends the leases for embedding, so that no vector of the old model arrives later.
-pub fn set_model(sql: &mut Sql<'_>, new: Option<&Model>) -> Result<()> {
+pub(super) fn set_model(sql: &mut Sql<'_>, new: Option<&Model>) -> Result<()> {
     let old = model(sql)?;
     let keeps_vectors = old.as_ref().zip(new).is_some_and(|(old, new)| old.is_like(new));
     sql.run(Query::delete().from_table(MODEL))?;
@@ -265,18 +265,18 @@ fn unembedded_files(index: &Index) -> Expr {
 }
 
 /// Returns the next files to embed.
-pub fn unembedded(sql: &mut Sql<'_>, index: &Index) -> Result<Vec<File>> {
+pub(super) fn unembedded(sql: &mut Sql<'_>, index: &Index) -> Result<Vec<File>> {
     let mut query = select(FILES, &FILE_COLUMNS);
     sql.rows(query.and_where(unembedded_files(index)).order_by("id", Order::Asc).limit(LIST_ITEMS as u64), File::parse)
 }
 
-pub fn count_unembedded(sql: &mut Sql<'_>, index: &Index) -> Result<u64> {
+pub(super) fn count_unembedded(sql: &mut Sql<'_>, index: &Index) -> Result<u64> {
     let mut query = select(FILES, &[]);
     Ok(sql.row(query.expr(column("id").count()).and_where(unembedded_files(index)), Fields::count)?.unwrap_or(0))
 }
 
 /// Sets the passages of a file, unless it has been removed.
-pub fn set_passages(sql: &mut Sql<'_>, file: u64, hashes: &HashSet<Vec<u8>>) -> Result<()> {
+pub(super) fn set_passages(sql: &mut Sql<'_>, file: u64, hashes: &HashSet<Vec<u8>>) -> Result<()> {
     if sql.row(select(FILES, &["id"]).and_where(column("id").eq(file)), Fields::count)?.is_none() {
         return Ok(());
     }
@@ -284,7 +284,7 @@ pub fn set_passages(sql: &mut Sql<'_>, file: u64, hashes: &HashSet<Vec<u8>>) -> 
     sql.insert(PASSAGES, &["file", "hash"], hashes.iter().map(|hash| vec![file.into(), hash.clone().into()]).collect())
 }
 
-pub fn has_vector(sql: &mut Sql<'_>, hash: &[u8]) -> Result<bool> {
+pub(super) fn has_vector(sql: &mut Sql<'_>, hash: &[u8]) -> Result<bool> {
     Ok(sql.row(select(VECTORS, &["hash"]).and_where(column("hash").eq(hash)), Fields::bytes)?.is_some())
 }
 
@@ -292,7 +292,7 @@ fn stored_form(vector: &Vector) -> Expr {
     Func::cust("vec_f32").arg(vector.0.as_str()).into()
 }
 
-pub fn add_vector(sql: &mut Sql<'_>, hash: &[u8], vector: &Vector) -> Result<()> {
+pub(super) fn add_vector(sql: &mut Sql<'_>, hash: &[u8], vector: &Vector) -> Result<()> {
     let mut insert = Query::insert();
     insert
         .into_table(VECTORS)
@@ -303,7 +303,7 @@ pub fn add_vector(sql: &mut Sql<'_>, hash: &[u8], vector: &Vector) -> Result<()>
 }
 
 /// Returns the distance and the hash of each file's nearest passage.
-pub fn nearest(sql: &mut Sql<'_>, files: &[File], to: &Vector) -> Result<HashMap<u64, (f64, Vec<u8>)>> {
+pub(super) fn nearest(sql: &mut Sql<'_>, files: &[File], to: &Vector) -> Result<HashMap<u64, (f64, Vec<u8>)>> {
     // As a subquery, the text is parsed once instead of for each row.
     let distance =
         Func::cust("vec_distance_cosine").arg(column("embedding")).arg(Query::select().expr(stored_form(to)).take());
@@ -328,10 +328,10 @@ fn is_unused() -> Expr {
 }
 
 /// Returns the hashes of vectors that no file has.
-pub fn unused_vectors(sql: &mut Sql<'_>) -> Result<Vec<Vec<u8>>> {
+pub(super) fn unused_vectors(sql: &mut Sql<'_>) -> Result<Vec<Vec<u8>>> {
     sql.rows(select(VECTORS, &["hash"]).and_where(is_unused()).limit(100_000), Fields::bytes)
 }
 
-pub fn delete_if_unused(sql: &mut Sql<'_>, hashes: &[Vec<u8>]) -> Result<()> {
+pub(super) fn delete_if_unused(sql: &mut Sql<'_>, hashes: &[Vec<u8>]) -> Result<()> {
     sql.delete(VECTORS, column("hash").is_in(hashes.iter().cloned()).and(is_unused())).map(drop)
 }

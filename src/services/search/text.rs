@@ -13,7 +13,7 @@ const MAX_WORD_CHARS: usize = 40;
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark. Bytes that are not UTF-8 are taken as Latin-1. Returns `None` for a
 /// binary file, which is one with a NUL.
-pub fn decode(bytes: &[u8]) -> Option<String> {
+pub(super) fn decode(bytes: &[u8]) -> Option<String> {
     let text = match UTF_8.decode(bytes) {
         (_, encoding, true) if encoding == UTF_8 => with_latin1(bytes),
         (text, ..) => text.into_owned(),
@@ -32,20 +32,20 @@ fn with_latin1(bytes: &[u8]) -> String {
 }
 
 /// A piece of a file.
-pub struct Passage<'a> {
+pub(crate) struct Passage<'a> {
     /// Its first line, from 1.
     pub line: u64,
     pub text: &'a str,
 }
 
 impl Passage<'_> {
-    pub fn hash(&self) -> Vec<u8> {
+    pub(super) fn hash(&self) -> Vec<u8> {
         ring::digest::digest(&ring::digest::SHA256, self.text.as_bytes()).as_ref().to_vec()
     }
 }
 
 /// Splits text at the end of a paragraph, else of a line, else of a word.
-pub fn passages(mut rest: &str) -> Vec<Passage<'_>> {
+pub(super) fn passages(mut rest: &str) -> Vec<Passage<'_>> {
     let (mut found, mut line) = (Vec::new(), 1);
     while !rest.is_empty() {
         let (window, after) = rest.split_at(rest.floor_char_boundary(MAX_PASSAGE_BYTES));
@@ -97,7 +97,7 @@ fn each_word(text: &str, with_singles: bool, mut report: impl FnMut(String)) {
 }
 
 /// Counts the uses of each word.
-pub fn count_words(text: &str) -> BTreeMap<String, u64> {
+pub(super) fn count_words(text: &str) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     for passage in passages(text) {
         each_word(passage.text, true, |word| *counts.entry(word).or_default() += 1);
@@ -105,14 +105,14 @@ pub fn count_words(text: &str) -> BTreeMap<String, u64> {
     counts
 }
 
-pub fn query_words(query: &str) -> BTreeSet<String> {
+pub(super) fn query_words(query: &str) -> BTreeSet<String> {
     let mut words = BTreeSet::new();
     each_word(query, false, |word| _ = words.insert(word));
     words
 }
 
 /// Returns the passage whose words weigh most, from its best line on, or `None` if the text has none of the words.
-pub fn best_excerpt<'a>(text: &'a str, weights: &BTreeMap<String, f64>) -> Option<Passage<'a>> {
+pub(super) fn best_excerpt<'a>(text: &'a str, weights: &BTreeMap<String, f64>) -> Option<Passage<'a>> {
     let weigh = |text: &str| {
         let mut present = BTreeMap::new();
         each_word(text, true, |word| present.extend(weights.get_key_value(&word)));

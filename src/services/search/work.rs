@@ -13,7 +13,7 @@ use crate::db::Sql;
 use crate::error::{Error, Result};
 use crate::event_bus::Topic;
 
-pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node leaves an index alone after a failure.
 const BACKOFF: Duration = Duration::from_secs(15);
 const LEASE: Duration = Duration::from_secs(15);
@@ -23,7 +23,7 @@ const INTERRUPTED: Error = Error::Volume(KernelError::Interrupted);
 
 /// A kind of work.
 #[derive(Clone, Copy)]
-pub enum Work {
+pub(crate) enum Work {
     Words,
     Vectors,
 }
@@ -39,7 +39,12 @@ impl Work {
 
 /// Calls `step` for each index whenever something may have changed, until the service stops. It returns whether more
 /// work may be waiting. `after_round` follows the steps for all indexes.
-pub fn run(search: &Search, work: Work, step: fn(&Search, &Index) -> Result<bool>, mut after_round: impl FnMut()) {
+pub(super) fn run(
+    search: &Search,
+    work: Work,
+    step: fn(&Search, &Index) -> Result<bool>,
+    mut after_round: impl FnMut(),
+) {
     let (bus, mut failed) = (&search.parts.bus, HashMap::<_, Instant>::new());
     loop {
         let seen = bus.count(Topic::Log);
@@ -76,7 +81,7 @@ pub fn run(search: &Search, work: Work, step: fn(&Search, &Index) -> Result<bool
 }
 
 /// The right to do one kind of work on an index. Every transaction checks it, so a node that was replaced changes nothing.
-pub struct Lease<'a> {
+pub(crate) struct Lease<'a> {
     pub search: &'a Search,
     /// As of the last transaction.
     pub index: Index,
@@ -89,7 +94,7 @@ pub struct Lease<'a> {
 
 impl<'a> Lease<'a> {
     /// Runs `body` with the lease, and records its failure. `longest_wait` is how long it may go without renewing.
-    pub fn hold(
+    pub(super) fn hold(
         search: &'a Search,
         index: &Index,
         work: Work,
@@ -125,7 +130,7 @@ impl<'a> Lease<'a> {
     }
 
     /// Runs a transaction, and renews the lease.
-    pub fn commit(&mut self, change: impl FnMut(&mut Sql<'_>, &mut Index) -> Result<()>) -> Result<()> {
+    pub(super) fn commit(&mut self, change: impl FnMut(&mut Sql<'_>, &mut Index) -> Result<()>) -> Result<()> {
         let (work, node) = (self.work, self.search.parts.host.node());
         self.transact(&|index| work.of(index).lease.as_ref().is_some_and(|(holder, _)| *holder == node), change)
     }
@@ -150,7 +155,7 @@ impl<'a> Lease<'a> {
     }
 
     /// Renews the lease if that is due. Fails if the work should end.
-    pub fn keep(&mut self) -> Result<()> {
+    pub(super) fn keep(&mut self) -> Result<()> {
         if self.search.is_stopping() || self.index.is_removed && !self.is_purge {
             return Err(INTERRUPTED);
         }
@@ -158,7 +163,7 @@ impl<'a> Lease<'a> {
     }
 
     /// Waits until this node's replicas have all that another node may have logged or indexed.
-    pub fn catch_up(&self, zones: &[[u8; 16]]) -> Result<()> {
+    pub(super) fn catch_up(&self, zones: &[[u8; 16]]) -> Result<()> {
         let tree = &self.search.parts.tree;
         let mut open = zones.iter().filter_map(|id| tree.zone_index(id));
         open.try_for_each(|index| Ok(tree.zone(index)?.read_barrier(ReadSet::Anything)?))

@@ -3,8 +3,8 @@
 //! Views follow the record store whether or not the service is loaded, so all nodes that share it show the same skills.
 
 mod dispatch;
-pub mod format;
-pub mod store;
+pub(crate) mod format;
+mod store;
 mod uploads;
 mod view;
 
@@ -21,16 +21,16 @@ use crate::principal::Principal;
 use crate::registry::{Context, Metric, Service};
 use crate::tasks::{Identity, Task, bundles};
 
-pub use store::create_tables;
+pub(crate) use store::create_tables;
 use store::{APPROVED, Holder, PENDING, Skill};
 
-pub const NAME: &str = "skills";
+pub(crate) const NAME: &str = "skills";
 /// The most skills of one person, of one zone, or of the system.
 const MAX_SKILLS: usize = 100;
 const MAX_FOLDER_BYTES: usize = 4096;
 
 /// What other services can ask about skills.
-pub trait SkillCatalog: Send + Sync {
+pub(crate) trait SkillCatalog: Send + Sync {
     /// Returns the skills that a task sees, by name. Each digest is that of a stored bundle.
     fn approved(&self, task: &Task) -> Result<Vec<SkillRef>>;
 }
@@ -45,7 +45,7 @@ impl SkillCatalog for Skills {
     }
 }
 
-pub struct Skills {
+pub(crate) struct Skills {
     parts: Parts,
     versions: view::Versions,
     pub uploads: uploads::Uploads,
@@ -54,7 +54,7 @@ pub struct Skills {
 }
 
 impl Skills {
-    pub fn new(parts: Parts) -> Arc<Skills> {
+    pub(crate) fn new(parts: Parts) -> Arc<Skills> {
         Arc::new_cyclic(|this: &Weak<Skills>| {
             parts.namespaces.extend_views(this.clone());
             Skills {
@@ -68,7 +68,7 @@ impl Skills {
     }
 
     /// Stores a version that awaits approval, in place of any other that does.
-    pub fn add(&self, holder: &Holder, folder: &RawPath, files: &Bundle, by: &str) -> Result<Skill> {
+    fn add(&self, holder: &Holder, folder: &RawPath, files: &Bundle, by: &str) -> Result<Skill> {
         if !folder.0.is_absolute() || folder.0.as_os_str().len() > MAX_FOLDER_BYTES {
             return Err(invalid!("a skill's folder must be an absolute path of at most {MAX_FOLDER_BYTES} bytes"));
         }
@@ -103,7 +103,7 @@ impl Skills {
     }
 
     /// Shows agents the version with this digest from now on.
-    pub fn approve(&self, skill: &Skill, digest: &str, by: &str) -> Result<Skill> {
+    fn approve(&self, skill: &Skill, digest: &str, by: &str) -> Result<Skill> {
         let (skill, is_new) = self.parts.revision.change(|sql| {
             let mut skill = store::get(sql, &skill.holder, &skill.name)?.ok_or_else(|| store::unknown(&skill.name))?;
             let Some(version) = skill.pending.take_if(|version| version.digest == digest) else {
@@ -122,12 +122,12 @@ impl Skills {
         Ok(skill)
     }
 
-    pub fn remove(&self, skill: &Skill) -> Result<()> {
+    fn remove(&self, skill: &Skill) -> Result<()> {
         self.parts.revision.change(|sql| store::remove(sql, skill))
     }
 
     /// The approved skills that an agent with these rights gets, by name.
-    pub fn of_agent(&self, view: &Viewpoint) -> Result<Vec<Skill>> {
+    fn of_agent(&self, view: &Viewpoint) -> Result<Vec<Skill>> {
         let Principal::Agent(name) = view.principal() else { return Ok(Vec::new()) };
         let mut sql = self.parts.db.read()?;
         let top = agents::chain(&mut sql, name)?.pop().ok_or_else(|| agents::unknown(name))?;

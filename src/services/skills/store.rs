@@ -15,14 +15,14 @@ use crate::util::hex;
 
 /// Whom a skill belongs to.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Holder {
+pub(crate) enum Holder {
     Person(Identity),
     Zone([u8; 16]),
     System,
 }
 
 impl Holder {
-    pub fn key(&self) -> String {
+    pub(super) fn key(&self) -> String {
         match self {
             Holder::Person(person) => format!("{}:{}", person.name, person.id),
             Holder::Zone(id) => format!("zone:{}", hex(id)),
@@ -31,7 +31,7 @@ impl Holder {
     }
 
     /// Of two skills with one name, an agent gets that of the lower rank.
-    pub fn rank(&self) -> u8 {
+    fn rank(&self) -> u8 {
         match self {
             Holder::Person(_) => 0,
             Holder::Zone(_) => 1,
@@ -41,7 +41,7 @@ impl Holder {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Skill {
+pub(crate) struct Skill {
     pub holder: Holder,
     pub name: String,
     pub folder: Option<RawPath>,
@@ -51,28 +51,28 @@ pub struct Skill {
 
 impl Skill {
     /// What those see of it who cannot change it.
-    pub fn published(self) -> Option<Skill> {
+    pub(super) fn published(self) -> Option<Skill> {
         self.approved.is_some().then_some(Skill { folder: None, pending: None, ..self })
     }
 
     /// The holder of one of its bundles.
-    pub fn hold(&self, purpose: &str) -> String {
+    pub(super) fn hold(&self, purpose: &str) -> String {
         format!("skill:{}:{}:{purpose}", self.holder.key(), self.name)
     }
 }
 
-pub const APPROVED: &str = "approved";
-pub const PENDING: &str = "pending";
+pub(super) const APPROVED: &str = "approved";
+pub(super) const PENDING: &str = "pending";
 
-pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(&table("skills", [text("holder"), text("name"), text("record")], &["holder", "name"]))
 }
 
-pub fn unknown(name: &str) -> Error {
+pub(super) fn unknown(name: &str) -> Error {
     refused!(NotFound, "there is no skill {name:?}").hint("`nexus-fuse skill ls` lists them")
 }
 
-pub fn unknown_version(name: &str, digest: &str) -> Error {
+pub(super) fn unknown_version(name: &str, digest: &str) -> Error {
     refused!(NotFound, "the skill {name:?} has no version {digest:?}")
         .hint("review the current one with `nexus-fuse skill show`")
 }
@@ -85,16 +85,16 @@ fn is(holder: &Holder, name: &str) -> Expr {
     column("holder").eq(holder.key()).and(column("name").eq(name))
 }
 
-pub fn get(sql: &mut Sql<'_>, holder: &Holder, name: &str) -> Result<Option<Skill>> {
+pub(super) fn get(sql: &mut Sql<'_>, holder: &Holder, name: &str) -> Result<Option<Skill>> {
     Ok(matching(sql, is(holder, name))?.pop())
 }
 
-pub fn count(sql: &mut Sql<'_>, holder: &Holder) -> Result<usize> {
+pub(super) fn count(sql: &mut Sql<'_>, holder: &Holder) -> Result<usize> {
     Ok(sql.rows(select("skills", &["name"]).and_where(column("holder").eq(holder.key())), Fields::text)?.len())
 }
 
 /// The skills of a person, of all zones and of the system, by name. The one that overrides the others comes first.
-pub fn around(sql: &mut Sql<'_>, person: &Identity) -> Result<Vec<Skill>> {
+pub(super) fn around(sql: &mut Sql<'_>, person: &Identity) -> Result<Vec<Skill>> {
     let keys = [Holder::Person(person.clone()).key(), Holder::System.key()];
     let mut skills = matching(sql, column("holder").is_in(keys).or(column("holder").like("zone:%")))?;
     skills.sort_by_cached_key(|skill| {
@@ -104,18 +104,18 @@ pub fn around(sql: &mut Sql<'_>, person: &Identity) -> Result<Vec<Skill>> {
     Ok(skills)
 }
 
-pub fn put(sql: &mut Sql<'_>, skill: &Skill) -> Result<()> {
+pub(super) fn put(sql: &mut Sql<'_>, skill: &Skill) -> Result<()> {
     let row = [skill.holder.key(), skill.name.clone(), to_json(skill)?].map(sea_query::Value::from);
     sql.put("skills", &["holder", "name", "record"], 2, vec![row.into()])
 }
 
-pub fn remove(sql: &mut Sql<'_>, skill: &Skill) -> Result<()> {
+pub(super) fn remove(sql: &mut Sql<'_>, skill: &Skill) -> Result<()> {
     sql.delete("skills", is(&skill.holder, &skill.name))?;
     [APPROVED, PENDING].into_iter().try_for_each(|purpose| bundles::release(sql, &skill.hold(purpose)))
 }
 
 /// Removes the skills of users who no longer exist.
-pub fn remove_orphans(sql: &mut Sql<'_>) -> Result<()> {
+pub(super) fn remove_orphans(sql: &mut Sql<'_>) -> Result<()> {
     let mut query = select("skills", &["holder"]);
     let mut holders = sql.rows(query.distinct().and_where(column("holder").like("user:%")), Fields::text)?;
     for user in users::all(sql)? {

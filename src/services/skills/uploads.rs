@@ -13,7 +13,7 @@ const MAX_UPLOADS: usize = 8;
 
 /// The uploads in progress, oldest first.
 #[derive(Default)]
-pub struct Uploads(Mutex<VecDeque<Upload>>);
+pub(crate) struct Uploads(Mutex<VecDeque<Upload>>);
 
 struct Upload {
     sender: String,
@@ -46,7 +46,7 @@ impl Bundle {
 }
 
 impl Uploads {
-    pub fn receive(&self, sender: &str, digest: &str, number: usize, part: &Bundle) -> Result<()> {
+    pub(super) fn receive(&self, sender: &str, digest: &str, number: usize, part: &Bundle) -> Result<()> {
         let mut uploads = self.0.lock();
         let mut upload = match remove(&mut uploads, sender, digest) {
             _ if number == 0 => {
@@ -76,7 +76,7 @@ impl Uploads {
     }
 
     /// Ends an upload, and returns its files if they are complete.
-    pub fn take(&self, sender: &str, digest: &str) -> Result<Bundle> {
+    pub(super) fn take(&self, sender: &str, digest: &str) -> Result<Bundle> {
         let files = remove(&mut self.0.lock(), sender, digest).ok_or_else(interrupted)?.files;
         if files.digest()? == digest { Ok(files) } else { Err(interrupted()) }
     }

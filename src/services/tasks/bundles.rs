@@ -16,7 +16,7 @@ use crate::util::hex;
 
 const PART_BYTES: usize = 1 << 20;
 
-pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(&table("bundles", [text("digest"), number("part"), bytes("content")], &["digest", "part"]))?;
     sql.define(&table("bundle_holds", [text("holder"), text("digest")], &["holder", "digest"]))?;
     sql.define(Index::create().name("bundle_holds_by_digest").table("bundle_holds").col("digest"))
@@ -29,7 +29,7 @@ impl Bundle {
     }
 
     /// Adds the files of another bundle in a directory.
-    pub fn add_all(&mut self, dir: &str, other: Bundle) {
+    pub(crate) fn add_all(&mut self, dir: &str, other: Bundle) {
         let moved = |file: BundleFile| BundleFile { path: RawPath(Path::new(dir).join(file.path.0)), ..file };
         self.0.extend(other.0.into_iter().map(moved));
     }
@@ -84,12 +84,12 @@ impl Bundle {
 }
 
 /// The SHA-256 of some bytes, in hexadecimal.
-pub fn sha256(bytes: &[u8]) -> String {
+pub(crate) fn sha256(bytes: &[u8]) -> String {
     hex(digest(&SHA256, bytes).as_ref())
 }
 
 /// Stores a bundle for `holder`, such as `job:88`, and returns its digest.
-pub fn store(sql: &mut Sql<'_>, holder: &str, bundle: &Bundle) -> Result<String> {
+pub(crate) fn store(sql: &mut Sql<'_>, holder: &str, bundle: &Bundle) -> Result<String> {
     let encoded = bundle.check().and_then(|()| bundle.encode())?;
     let digest = sha256(&encoded);
     if sql.row(select("bundles", &["part"]).and_where(column("digest").eq(&digest)).limit(1), Fields::int)?.is_none() {
@@ -102,13 +102,13 @@ pub fn store(sql: &mut Sql<'_>, holder: &str, bundle: &Bundle) -> Result<String>
 }
 
 /// Keeps a stored bundle for another holder.
-pub fn hold(sql: &mut Sql<'_>, holder: &str, digest: &str) -> Result<()> {
+pub(crate) fn hold(sql: &mut Sql<'_>, holder: &str, digest: &str) -> Result<()> {
     sql.delete("bundle_holds", column("holder").eq(holder).and(column("digest").eq(digest)))?;
     sql.insert("bundle_holds", &["holder", "digest"], vec![vec![holder.into(), digest.into()]])
 }
 
 /// Holds a bundle that was chosen before this transaction. Fails if its last holder has released it since.
-pub fn hold_existing(sql: &mut Sql<'_>, holder: &str, digest: &str) -> Result<()> {
+pub(crate) fn hold_existing(sql: &mut Sql<'_>, holder: &str, digest: &str) -> Result<()> {
     match is_held(sql, digest)? {
         true => hold(sql, holder, digest),
         false => Err(refused!(NotFound, "the pinned files {digest} have just been replaced or removed")),
@@ -116,7 +116,7 @@ pub fn hold_existing(sql: &mut Sql<'_>, holder: &str, digest: &str) -> Result<()
 }
 
 /// Ends all holds of a holder, and deletes the bundles that nothing else holds.
-pub fn release(sql: &mut Sql<'_>, holder: &str) -> Result<()> {
+pub(crate) fn release(sql: &mut Sql<'_>, holder: &str) -> Result<()> {
     let held = sql.rows(select("bundle_holds", &["digest"]).and_where(column("holder").eq(holder)), Fields::text)?;
     sql.delete("bundle_holds", column("holder").eq(holder))?;
     for digest in held {
@@ -128,7 +128,7 @@ pub fn release(sql: &mut Sql<'_>, holder: &str) -> Result<()> {
 }
 
 /// Reads a bundle, and verifies it against its digest.
-pub fn load(sql: &mut Sql<'_>, digest: &str) -> Result<Bundle> {
+pub(crate) fn load(sql: &mut Sql<'_>, digest: &str) -> Result<Bundle> {
     let mut query = select("bundles", &["content"]);
     let encoded =
         sql.rows(query.and_where(column("digest").eq(digest)).order_by("part", Order::Asc), Fields::bytes)?.concat();

@@ -2,8 +2,8 @@
 //!
 //! A task differs from a run in that it starts no generation, so that many can work for one agent at once.
 
-pub mod bundles;
-pub mod reach;
+pub(crate) mod bundles;
+pub(crate) mod reach;
 mod restored_zone;
 mod rights;
 mod runner;
@@ -29,10 +29,11 @@ use crate::registry::ServiceRegistry;
 use crate::tree::Tree;
 use crate::util::random;
 
-pub use restored_zone::RestoredZone;
-pub use rights::{DEFAULT_MOUNT_POINT, confinement};
-pub use runner::{Capture, Runner, Stream, Watcher};
-pub use stored::{Confinement, Identity, Program};
+pub(crate) use restored_zone::RestoredZone;
+pub(crate) use rights::{DEFAULT_MOUNT_POINT, confinement};
+pub(crate) use runner::Capture;
+pub use runner::{Runner, Stream, Watcher};
+pub(crate) use stored::{Confinement, Identity, Program};
 
 /// A temporary branch is named with this and 16 hexadecimal digits.
 const BRANCH_PREFIX: &str = "nexus-task-";
@@ -44,7 +45,7 @@ pub fn is_temporary_branch(name: &str) -> bool {
 
 /// The rights of one piece of work on this node.
 #[derive(Clone)]
-pub struct Task {
+pub(crate) struct Task {
     pub identity: Identity,
     /// Each narrows the principal's rights.
     pub limits: Vec<Limits>,
@@ -67,7 +68,7 @@ pub struct Task {
 
 impl Task {
     /// A task with all rights of a principal.
-    pub fn new(identity: Identity) -> Task {
+    pub(crate) fn new(identity: Identity) -> Task {
         Task {
             identity,
             limits: Vec::new(),
@@ -84,7 +85,7 @@ impl Task {
 }
 
 /// Prepares and runs tasks.
-pub struct Tasks {
+pub(crate) struct Tasks {
     host: Arc<dyn Host>,
     tree: Tree,
     db: Arc<Db>,
@@ -98,7 +99,7 @@ pub struct Tasks {
 }
 
 /// A branch that is removed when this is dropped. Its views must be closed by then.
-pub struct TempBranch {
+pub(crate) struct TempBranch {
     pub name: String,
     tasks: Arc<Tasks>,
 }
@@ -113,7 +114,7 @@ impl Drop for TempBranch {
 }
 
 impl Tasks {
-    pub fn new(
+    pub(crate) fn new(
         host: Arc<dyn Host>,
         db: Arc<Db>,
         agents: Arc<dyn AgentRegistry>,
@@ -124,16 +125,16 @@ impl Tasks {
         Tasks { host, tree, db, agents, namespaces, registry, runner, branches }
     }
 
-    pub fn set_runner(&self, runner: Option<Arc<dyn Runner>>) {
+    pub(crate) fn set_runner(&self, runner: Option<Arc<dyn Runner>>) {
         *self.runner.write() = runner;
     }
 
-    pub fn has_runner(&self) -> bool {
+    pub(crate) fn has_runner(&self) -> bool {
         self.runner.read().is_some()
     }
 
     /// Returns the current level of a command's adder, and the Unix user of its commands.
-    pub fn adder(&self, added_by: &Identity) -> Result<(Caller, HostUser)> {
+    pub(crate) fn adder(&self, added_by: &Identity) -> Result<(Caller, HostUser)> {
         let (principal, mut sql) = (Some(added_by.name.clone()), self.db.read()?);
         match added_by.principal()? {
             Principal::Owner => Ok((Caller::OWNER, HostUser::Own)),
@@ -153,7 +154,7 @@ impl Tasks {
     }
 
     /// Resolves stored rights against today's files.
-    pub fn task(&self, rights: &Confinement) -> Result<Task> {
+    pub(crate) fn task(&self, rights: &Confinement) -> Result<Task> {
         let (adder, _) = self.adder(&rights.added_by)?;
         // An admin can name anybody's agent, but may have been demoted since.
         if let (false, Principal::Agent(name)) = (adder.is_admin(), rights.runs_as.principal()?)
@@ -180,7 +181,7 @@ impl Tasks {
 
     /// Like [`Tasks::task`], but also with the rules that follow from today's files. That walks the command's paths,
     /// which a job can afford and a guard cannot.
-    pub fn surveyed_task(&self, rights: &Confinement) -> Result<Task> {
+    pub(crate) fn surveyed_task(&self, rights: &Confinement) -> Result<Task> {
         let mut task = self.task(rights)?;
         let registered = match task.identity.principal()? {
             Principal::Agent(name) => agents::named(&mut self.db.read()?, &name)?.and_then(|agent| agent.record.limits),
@@ -202,7 +203,7 @@ impl Tasks {
     }
 
     /// Returns the directory that holds all that a command can change, if it can change anything.
-    pub fn writable_dir(&self, rights: &Confinement, task: &Task) -> Result<Option<FileId>> {
+    pub(crate) fn writable_dir(&self, rights: &Confinement, task: &Task) -> Result<Option<FileId>> {
         let has_paths = !(rights.scope.read.is_empty() && rights.scope.write.is_empty());
         let limits = match task.identity.principal()? {
             Principal::Agent(name) if !has_paths => {
@@ -216,7 +217,13 @@ impl Tasks {
     }
 
     /// Describes how to start a program. `script` is the bundle that came with it.
-    pub fn launch(&self, program: &Program, script: Bundle, rights: &Confinement, timeout: Duration) -> Result<Launch> {
+    pub(crate) fn launch(
+        &self,
+        program: &Program,
+        script: Bundle,
+        rights: &Confinement,
+        timeout: Duration,
+    ) -> Result<Launch> {
         let (adder, user) = self.adder(&rights.added_by)?;
         if adder.level < Level::Operator {
             return Err(Error::Denied(format!(
@@ -251,17 +258,17 @@ impl Tasks {
     }
 
     /// Opens a task's view. The caller must close it.
-    pub fn open(&self, task: &Task) -> Result<View> {
+    pub(crate) fn open(&self, task: &Task) -> Result<View> {
         self.namespaces.open_task(task, &*self.registry.upgrade().ok_or(KernelError::Stale)?)
     }
 
     /// Runs a command on a task's view.
-    pub fn run(&self, task: &Task, launch: &Launch, watcher: &mut dyn Watcher) -> Exit {
+    pub(crate) fn run(&self, task: &Task, launch: &Launch, watcher: &mut dyn Watcher) -> Exit {
         self.try_run(task, launch, watcher).unwrap_or_else(|error| Exit::Failed(error.to_string()))
     }
 
     /// Runs a command, or fails if it cannot get its view.
-    pub fn try_run(&self, task: &Task, launch: &Launch, watcher: &mut dyn Watcher) -> Result<Exit> {
+    pub(crate) fn try_run(&self, task: &Task, launch: &Launch, watcher: &mut dyn Watcher) -> Result<Exit> {
         let runner = self.runner.read().clone();
         let runner = runner.ok_or_else(|| {
             refused!(Unsupported, "this program cannot confine commands: only a running nexus-fuse daemon can")
@@ -275,7 +282,7 @@ impl Tasks {
     }
 
     /// Creates a temporary branch of a directory or of one of its snapshots. `author` is the task that will work on it.
-    pub fn branch(
+    pub(crate) fn branch(
         self: &Arc<Self>,
         dir: FileId,
         snapshot: Option<&str>,
@@ -287,12 +294,12 @@ impl Tasks {
     }
 
     /// Returns the task whose work a temporary branch holds.
-    pub fn author_of(&self, branch: &str) -> Option<(Task, HostUser)> {
+    pub(crate) fn author_of(&self, branch: &str) -> Option<(Task, HostUser)> {
         self.branches.lock().get(branch).cloned().flatten()
     }
 
     /// Removes the temporary branches that a crash or an error has left.
-    pub fn sweep(&self) -> Result<()> {
+    pub(crate) fn sweep(&self) -> Result<()> {
         let mut names = Vec::from_iter(self.host.branch_ids()?.into_iter().map(|(name, _)| name));
         names.retain(|name| is_temporary_branch(name) && !self.branches.lock().contains_key(name));
         names.iter().map(|name| self.host.remove_branch(name)).fold(Ok(()), Result::and)

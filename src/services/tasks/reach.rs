@@ -15,10 +15,10 @@ use crate::parts::Parts;
 use crate::principal::Principal;
 
 /// The reason of a rule whose files are on other nodes only.
-pub const ZONE_NOT_SHOWN: &str = "this node does not show its zone";
+pub(crate) const ZONE_NOT_SHOWN: &str = "this node does not show its zone";
 
 /// The reason of a rule whose path is outside what `whose` may see.
-pub fn outside(whose: &str) -> String {
+pub(crate) fn outside(whose: &str) -> String {
     format!(
         "its path is outside the scope of {whose}. Scopes and grants follow a directory that is moved or deleted, and the \
          paths of rules do not. Bring the directory back, or grant access to this one and add the rule again"
@@ -26,7 +26,7 @@ pub fn outside(whose: &str) -> String {
 }
 
 /// Says what keeps a command from starting, or from seeing `path`.
-pub fn obstacle(parts: &Parts, rights: &Confinement, path: Option<&Path>) -> Result<Option<String>> {
+pub(crate) fn obstacle(parts: &Parts, rights: &Confinement, path: Option<&Path>) -> Result<Option<String>> {
     let check = || {
         if parts.tasks.adder(&rights.added_by)?.0.level < Level::Operator {
             return Ok(Some(format!("{} no longer has the level operator", rights.added_by.name)));
@@ -48,7 +48,7 @@ pub fn obstacle(parts: &Parts, rights: &Confinement, path: Option<&Path>) -> Res
 }
 
 /// Whether a principal is an agent with a scope of its own, and that does not have `path`.
-pub fn has_left_scope(parts: &Parts, principal: &str, path: &Path) -> Result<bool> {
+pub(crate) fn has_left_scope(parts: &Parts, principal: &str, path: &Path) -> Result<bool> {
     let Ok(Principal::Agent(name)) = Principal::parse(principal) else { return Ok(false) };
     // An agent that runs have registered gets another scope with each.
     let found = agents::named(&mut parts.db.read()?, &name)?.filter(|agent| agent.record.limits.is_some());

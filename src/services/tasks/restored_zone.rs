@@ -4,7 +4,7 @@ use crate::grant_keeper::ZoneOrigin;
 use crate::tree::FileKey;
 
 /// A zone, and the one whose backup it was made from.
-pub struct RestoredZone {
+pub(crate) struct RestoredZone {
     pub id: [u8; 16],
     pub origin: ZoneOrigin,
 }
@@ -12,11 +12,11 @@ pub struct RestoredZone {
 impl RestoredZone {
     /// The key that a file of the original has in the restored zone. Higher numbers were given out after the backup, and
     /// stand for other files now.
-    pub fn successor(&self, key: &FileKey) -> Option<FileKey> {
+    pub(crate) fn successor(&self, key: &FileKey) -> Option<FileKey> {
         (key.zone == self.origin.zone && key.ino < self.origin.next_ino).then_some(FileKey { zone: self.id, ..*key })
     }
 
-    pub fn replace_zone(&self, zone: &mut [u8; 16]) {
+    pub(crate) fn replace_zone(&self, zone: &mut [u8; 16]) {
         if *zone == self.origin.zone {
             *zone = self.id;
         }

@@ -10,11 +10,11 @@ use crate::parts::{Call, Parts};
 use crate::principal::{Principal, checked_name};
 
 /// Where a command sees the volume if it was added by a client, whose paths start at the volume's root.
-pub const DEFAULT_MOUNT_POINT: &str = "/mnt/nexus";
+pub(crate) const DEFAULT_MOUNT_POINT: &str = "/mnt/nexus";
 
 /// Checks the rights of a new command. Unless they name paths or a known agent, the command gets `default`: a right
 /// on one directory, given from the volume's root. An unknown agent is registered with the command's scope.
-pub fn confinement(call: Call<'_>, spec: &RightsSpec, default: Option<(Action, &Path)>) -> Result<Confinement> {
+pub(crate) fn confinement(call: Call<'_>, spec: &RightsSpec, default: Option<(Action, &Path)>) -> Result<Confinement> {
     let Call { parts, mounts, .. } = call;
     let agent = spec.agent.as_deref().map(|name| store::named(&mut parts.db.read()?, name).map(|found| (name, found)));
     let (agent, mut given) = (agent.transpose()?, spec.scope.clone());

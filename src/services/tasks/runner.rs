@@ -31,7 +31,7 @@ pub trait Watcher {
 }
 
 /// A [`Watcher`] that keeps the start of standard output, and the end of standard error.
-pub struct Capture<'a> {
+pub(crate) struct Capture<'a> {
     pub output: Vec<u8>,
     pub errors: Vec<u8>,
     /// Whether standard output was longer than the limit.
@@ -43,7 +43,7 @@ pub struct Capture<'a> {
 impl<'a> Capture<'a> {
     const MAX_ERROR_BYTES: usize = 8 << 10;
 
-    pub fn new(limit: usize, may_continue: &'a dyn Fn() -> bool) -> Capture<'a> {
+    pub(crate) fn new(limit: usize, may_continue: &'a dyn Fn() -> bool) -> Capture<'a> {
         Capture { output: Vec::new(), errors: Vec::new(), is_truncated: false, limit, may_continue }
     }
 }

@@ -22,13 +22,13 @@ const MAX_COMMAND_BYTES: usize = 64 << 10;
 
 /// A principal, as opposed to a later one of the same name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Identity {
+pub(crate) struct Identity {
     pub name: String,
     pub id: i64,
 }
 
 impl Identity {
-    pub fn of(sql: &mut Sql<'_>, principal: &Principal) -> Result<Identity> {
+    pub(crate) fn of(sql: &mut Sql<'_>, principal: &Principal) -> Result<Identity> {
         let id = match principal {
             Principal::Owner => 0,
             Principal::User(name) => users::require(sql, name)?.id,
@@ -38,7 +38,7 @@ impl Identity {
     }
 
     /// Whether it has not been removed.
-    pub fn exists(&self, sql: &mut Sql<'_>) -> Result<bool> {
+    pub(crate) fn exists(&self, sql: &mut Sql<'_>) -> Result<bool> {
         Ok(match self.principal()? {
             Principal::Owner => true,
             Principal::User(name) => users::named(sql, &name)?.is_some_and(|user| user.id == self.id),
@@ -46,19 +46,19 @@ impl Identity {
         })
     }
 
-    pub fn principal(&self) -> Result<Principal> {
+    pub(crate) fn principal(&self) -> Result<Principal> {
         Principal::parse(&self.name)
     }
 
     /// The error for a principal that no longer exists.
-    pub fn removed(&self) -> Error {
+    pub(crate) fn removed(&self) -> Error {
         Error::Denied(format!("{} has been removed", self.name))
     }
 }
 
 /// Whose rights a command has, and where it sees the volume. Paths start at the root of the volume that it was added on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Confinement {
+pub(crate) struct Confinement {
     pub added_by: Identity,
     /// `added_by` or one of its agents.
     pub runs_as: Identity,
@@ -79,30 +79,30 @@ pub struct Confinement {
 
 impl Confinement {
     /// Translates its paths to this node's volume, where the zone may have another path.
-    pub fn paths(&self, tree: &Tree) -> Result<MountMap> {
+    pub(crate) fn paths(&self, tree: &Tree) -> Result<MountMap> {
         let site = tree.zone_sites()?.into_values().find(|site| site.id == self.zone);
         let site = site.ok_or_else(|| refused!(InvalidState, "this node does not show the command's zone"))?;
         Ok(MountMap::new([(self.zone_path.0.clone(), site.path), ("/".into(), PathBuf::new())]))
     }
 
     /// Translates between the paths that the command sees and those of this node's volume.
-    pub fn mounts(&self, tree: &Tree) -> Result<MountMap> {
+    pub(crate) fn mounts(&self, tree: &Tree) -> Result<MountMap> {
         Ok(MountMap::new([(self.mount_point.0.clone(), self.paths(tree)?.to_volume(&self.subdir.0)?)]))
     }
 
     /// Returns a path of this node's volume as the command would see it on the node that it was added on.
-    pub fn export_path(&self, path: &Path, tree: &Tree) -> Result<RawPath> {
+    pub(crate) fn export_path(&self, path: &Path, tree: &Tree) -> Result<RawPath> {
         Ok(self.original_mounts().show(&self.paths(tree)?.show(path).0))
     }
 
     /// Returns a result of [`Confinement::export_path`] as the command sees it on this node.
-    pub fn import_path(&self, path: &Path, tree: &Tree) -> Result<RawPath> {
+    pub(crate) fn import_path(&self, path: &Path, tree: &Tree) -> Result<RawPath> {
         let Ok(original) = self.original_mounts().to_volume(path) else { return Ok(RawPath(path.into())) };
         Ok(self.mounts(tree)?.show(&self.paths(tree)?.to_volume(&original)?))
     }
 
     /// Makes it refer to a restored zone in place of the one that it was restored from.
-    pub fn follow(&mut self, restored: &RestoredZone) {
+    pub(crate) fn follow(&mut self, restored: &RestoredZone) {
         restored.replace_zone(&mut self.zone);
         for key in self.derived.iter_mut().flat_map(|rule| &mut rule.base) {
             *key = restored.successor(key).unwrap_or(*key);
@@ -116,7 +116,7 @@ impl Confinement {
 
 /// A command whose script is pinned.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Program {
+pub(crate) struct Program {
     pub argv: Vec<RawPath>,
     pub script: Option<Script>,
     pub env: BTreeMap<String, String>,
@@ -124,7 +124,7 @@ pub struct Program {
 
 /// The script of a [`Program`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Script {
+pub(crate) struct Script {
     /// Its position among the arguments.
     pub position: usize,
     /// The SHA-256 of its content.
@@ -135,7 +135,7 @@ pub struct Script {
 
 impl Program {
     /// Checks a command. The bundle has its script, if any, and must be stored for as long as the program is.
-    pub fn new(spec: &CommandSpec) -> Result<(Program, Bundle)> {
+    pub(crate) fn new(spec: &CommandSpec) -> Result<(Program, Bundle)> {
         let CommandSpec { argv, script, env } = spec;
         let variables = env.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
         let texts: Vec<_> = argv.iter().map(|argument| argument.0.as_os_str().as_bytes()).chain(variables).collect();
@@ -170,7 +170,7 @@ impl Program {
     }
 
     /// Returns the bundle that [`Program::new`] made.
-    pub fn load_script(&self, sql: &mut Sql<'_>) -> Result<Bundle> {
+    pub(crate) fn load_script(&self, sql: &mut Sql<'_>) -> Result<Bundle> {
         self.script.as_ref().map_or(Ok(Bundle::default()), |script| bundles::load(sql, &script.bundle))
     }
 }

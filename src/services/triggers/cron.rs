@@ -12,7 +12,7 @@ use crate::error::{Result, invalid};
 use crate::scheduler::NewJob;
 
 /// The variables of a schedule's jobs.
-pub const VARIABLES: [&str; 3] = ["trigger.name", "event.op", "event.time"];
+pub(super) const VARIABLES: [&str; 3] = ["trigger.name", "event.op", "event.time"];
 /// A run that is later than this has been missed.
 const MAX_DELAY_SEC: i64 = 60;
 const MAX_BYTES: usize = 512;
@@ -26,7 +26,7 @@ const FIELDS: [(&str, &str); 6] = [
     ("day of the week", "0-7 or SUN-SAT"),
 ];
 
-pub struct Schedule {
+pub(crate) struct Schedule {
     cron: Cron,
     zone: TimeZone,
     missed: Missed,
@@ -34,7 +34,7 @@ pub struct Schedule {
 
 impl Schedule {
     /// Checks a new schedule, and returns it in the form to store.
-    pub fn checked(spec: &CronSpec, now: i64) -> Result<CronSpec> {
+    pub(super) fn checked(spec: &CronSpec, now: i64) -> Result<CronSpec> {
         let cron = spec.cron.trim_start_matches('\u{feff}').split_whitespace().collect::<Vec<_>>().join(" ");
         let spec = CronSpec { cron, timezone: spec.timezone.trim().to_owned(), missed: spec.missed };
         let schedule = Schedule::parse(&spec)?;
@@ -42,7 +42,7 @@ impl Schedule {
         Ok(CronSpec { timezone: schedule.zone.iana_name().map_or(spec.timezone, str::to_owned), ..spec })
     }
 
-    pub fn parse(spec: &CronSpec) -> Result<Schedule> {
+    pub(super) fn parse(spec: &CronSpec) -> Result<Schedule> {
         let name = &spec.timezone;
         let zone = if name.eq_ignore_ascii_case("UTC") { Some(TimeZone::UTC) } else { TimeZone::get(name).ok() };
         let zone = zone.filter(|zone| zone.iana_name().is_some()).ok_or_else(|| {
@@ -52,12 +52,12 @@ impl Schedule {
     }
 
     /// Returns the first run after a time.
-    pub fn after(&self, sec: i64) -> Option<i64> {
+    pub(super) fn after(&self, sec: i64) -> Option<i64> {
         Some(self.cron.find_next_occurrence(&self.local(sec)?, false).ok()?.timestamp().as_second())
     }
 
     /// Returns the run to submit at `now`, if any, and the next one. `next` has been reached.
-    pub fn due(&self, next: i64, now: i64) -> (Option<i64>, Option<i64>) {
+    pub(super) fn due(&self, next: i64, now: i64) -> (Option<i64>, Option<i64>) {
         if now - next <= MAX_DELAY_SEC {
             return (Some(next), self.after(next));
         }
@@ -67,7 +67,7 @@ impl Schedule {
     }
 
     /// Whether waiting for `next` would pass over a run that is further ahead than the clocks of two nodes may differ.
-    pub fn skips_runs(&self, now: i64, next: i64) -> bool {
+    pub(super) fn skips_runs(&self, now: i64, next: i64) -> bool {
         self.after(now + MAX_DELAY_SEC).is_some_and(|run| run < next)
     }
 

@@ -12,7 +12,7 @@ use crate::pattern::PathPattern;
 use crate::principal::checked_name;
 use crate::scheduler::{Definition, Scheduler, job_definition};
 
-pub fn answer(scheduler: &Scheduler, call: Call<'_>, request: &TriggerRequest) -> Result<TriggerResponse> {
+pub(crate) fn answer(scheduler: &Scheduler, call: Call<'_>, request: &TriggerRequest) -> Result<TriggerResponse> {
     let own = call.identity_below_admin()?;
     let (triggers, owner) = (&scheduler.triggers, own.as_ref());
     let add = |name: &str, when, spec, options: &TriggerOptions| {

@@ -19,7 +19,7 @@ use crate::scheduler::{JobQueue, NewJob};
 use crate::tree::FileKey;
 
 /// The variables of a file trigger's jobs.
-pub const VARIABLES: [&str; 6] =
+pub(super) const VARIABLES: [&str; 6] =
     ["trigger.name", "event.op", "event.principal", "event.seq", "event.name", "event.path"];
 /// The most triggers in a chain, in which each fires for the merge of the previous one's job.
 const MAX_CHAIN: usize = 8;
@@ -28,7 +28,7 @@ const NANOS: i64 = 1_000_000_000;
 const LOG_DELAY_NS: i64 = 2 * NANOS;
 
 /// What an event means to a trigger.
-pub enum Effect {
+pub(crate) enum Effect {
     Job(Box<NewJob>),
     Gap,
     TooDeep,
@@ -63,7 +63,7 @@ fn merged_job(change: &Change) -> Option<u64> {
 }
 
 /// A file trigger on this node.
-pub struct Watch {
+pub(crate) struct Watch {
     pub on: Vec<FileEvent>,
     pub matcher: PathMatcher,
     pub filter: FileFilter,
@@ -71,7 +71,7 @@ pub struct Watch {
 }
 
 /// The effects of the first events of a page.
-pub struct Effects {
+pub(crate) struct Effects {
     /// Each with its event's number.
     pub found: Vec<(u64, Effect)>,
     /// The number of the last event that they cover.

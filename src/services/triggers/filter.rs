@@ -14,16 +14,16 @@ const MAX_EXCLUDE_BYTES: usize = 4096;
 /// The log keeps its events for longer, and a trigger holds its later events back for as long.
 const MAX_SETTLE_SEC: u64 = 3600;
 /// The least settle time of what is often followed by a further event at once.
-pub const MIN_SETTLE_SEC: u64 = 2;
+pub(super) const MIN_SETTLE_SEC: u64 = 2;
 
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct FileFilter {
+pub(crate) struct FileFilter {
     exclude: Vec<String>,
     settle_sec: u64,
 }
 
 impl FileFilter {
-    pub fn new(options: &TriggerOptions) -> Result<FileFilter> {
+    pub(super) fn new(options: &TriggerOptions) -> Result<FileFilter> {
         if options.settle_sec > MAX_SETTLE_SEC {
             return Err(invalid!("a trigger can settle for at most an hour"));
         }

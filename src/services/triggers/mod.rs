@@ -5,7 +5,7 @@ mod dispatch;
 mod files;
 mod filter;
 mod moved;
-pub mod store;
+pub(crate) mod store;
 mod watcher;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,16 +28,16 @@ use crate::tasks::{Identity, bundles, reach};
 use crate::util::{Worker, random};
 
 use cron::Schedule;
-pub use dispatch::answer;
+pub(crate) use dispatch::answer;
 use filter::FileFilter;
 use store::Trigger;
-pub use store::{Source, create_tables};
+pub(crate) use store::{Source, create_tables};
 
 const MAX_TRIGGERS: usize = 1000;
 /// The limit for each user below admin.
 const MAX_OWN_TRIGGERS: usize = 100;
 
-pub struct Triggers {
+pub(crate) struct Triggers {
     parts: Parts,
     queue: Weak<dyn JobQueue>,
     counts: Counts,
@@ -52,23 +52,23 @@ struct Counts {
 }
 
 impl Triggers {
-    pub fn new(parts: Parts, queue: Weak<dyn JobQueue>) -> Arc<Triggers> {
+    pub(crate) fn new(parts: Parts, queue: Weak<dyn JobQueue>) -> Arc<Triggers> {
         Arc::new(Triggers { parts, queue, counts: Counts::default() })
     }
 
     /// Starts the threads, which run until the result is dropped.
-    pub fn start(self: &Arc<Self>) -> nexus_kernel::Result<Vec<Worker>> {
+    pub(crate) fn start(self: &Arc<Self>) -> nexus_kernel::Result<Vec<Worker>> {
         let this = self.clone();
         Ok(vec![Worker::spawn("triggers", move |stop| this.watch(stop))?])
     }
 
-    pub fn trouble(&self) -> Option<Trouble> {
+    pub(crate) fn trouble(&self) -> Option<Trouble> {
         let waiting = self.counts.waiting.load(Ordering::Relaxed);
         let message = format!("triggers cannot submit their jobs ({waiting}): `nexus-fuse trigger ls` says why");
         (waiting > 0).then(|| Trouble::new(TroubleKind::TriggersWaiting, message))
     }
 
-    pub fn metrics(&self) -> Vec<Metric> {
+    pub(crate) fn metrics(&self) -> Vec<Metric> {
         let Counts { fired, lost, waiting, backlog } = &self.counts;
         let metric = |name: &'static str, help, value: &AtomicU64| Metric {
             name,
@@ -184,7 +184,7 @@ impl Triggers {
 }
 
 /// Says why a trigger does not fire, if it does not.
-pub fn lapse(parts: &Parts, trigger: &Trigger) -> Result<Option<String>> {
+pub(crate) fn lapse(parts: &Parts, trigger: &Trigger) -> Result<Option<String>> {
     let rights = &trigger.definition.rights;
     let mut is_shown = parts.tree.zone_index(&rights.zone).is_some();
     let mut base = None;

@@ -17,21 +17,21 @@ use crate::util::nanoseconds;
 const MAX_ENTRIES: usize = 20_000;
 
 /// A finished file in a moved directory.
-pub struct Arrival {
+pub(crate) struct Arrival {
     pub key: FileKey,
     /// From that directory.
     pub path: PathBuf,
 }
 
 /// A directory that has been renamed.
-pub struct MovedDir {
+pub(crate) struct MovedDir {
     node: FileId,
     /// Where it is now.
     pub path: PathBuf,
 }
 
 /// Returns what a rename has moved, if that is a directory and still exists.
-pub fn moved_dir(tree: &Tree, rename: &Change) -> Option<MovedDir> {
+pub(super) fn moved_dir(tree: &Tree, rename: &Change) -> Option<MovedDir> {
     let node = FileId::new(tree.zone_index(&rename.zone)?, Ino(rename.ino));
     tree.fs().getattr(node).ok().filter(|found| found.inode.is_dir())?;
     Some(MovedDir { node, path: tree.path(node).ok()? })
@@ -39,7 +39,7 @@ pub fn moved_dir(tree: &Tree, rename: &Change) -> Option<MovedDir> {
 
 /// Returns the regular files below a directory that have not been written since `rename`, or `None` if it has too many
 /// entries. The others get a close of their own.
-pub fn arrivals(tree: &Tree, rename: &Change, top: &MovedDir) -> Result<Option<Vec<Arrival>>> {
+pub(super) fn arrivals(tree: &Tree, rename: &Change, top: &MovedDir) -> Result<Option<Vec<Arrival>>> {
     let mut found = Vec::new();
     let mut seen = 0;
     let mut pending = vec![(top.node, PathBuf::new(), 0)];

@@ -20,7 +20,7 @@ const TABLE: &str = "job_triggers";
 
 /// What a trigger waits for.
 #[derive(Serialize, Deserialize)]
-pub enum Source {
+pub(crate) enum Source {
     Files {
         on: Vec<FileEvent>,
         pattern: PathPattern,
@@ -31,7 +31,7 @@ pub enum Source {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Trigger {
+pub(crate) struct Trigger {
     pub name: String,
     /// Tells it from a later trigger of the same name.
     pub id: u64,
@@ -41,20 +41,20 @@ pub struct Trigger {
 
 impl Trigger {
     /// Names its row, its subscription and its hold on bundles.
-    pub fn key(&self) -> String {
+    pub(super) fn key(&self) -> String {
         format!("trigger:{:016x}", self.id)
     }
 
-    pub fn feed(&self) -> Feed {
+    pub(super) fn feed(&self) -> Feed {
         Feed::new("trigger", &format!("{:016x}", self.id))
     }
 
-    pub fn belongs_to(&self, owner: Option<&Identity>) -> bool {
+    pub(crate) fn belongs_to(&self, owner: Option<&Identity>) -> bool {
         owner.is_none_or(|owner| self.definition.rights.added_by == *owner)
     }
 
     /// Returns a job of this trigger, to which the triggers `chain` have led.
-    pub fn job<const N: usize>(&self, mut chain: Vec<String>, names: [&str; N], values: [RawPath; N]) -> NewJob {
+    pub(super) fn job<const N: usize>(&self, mut chain: Vec<String>, names: [&str; N], values: [RawPath; N]) -> NewJob {
         chain.push(self.name.clone());
         let (variables, origin) =
             (names.map(str::to_owned).into_iter().zip(values).collect(), Origin { triggers: chain });
@@ -62,43 +62,43 @@ impl Trigger {
     }
 }
 
-pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(&table(TABLE, [text("id"), text("record"), text("status")], &["id"]))
 }
 
 /// Returns all triggers, sorted by name.
-pub fn all(sql: &mut Sql<'_>) -> Result<Vec<Trigger>> {
+pub(crate) fn all(sql: &mut Sql<'_>) -> Result<Vec<Trigger>> {
     let mut all = sql.rows(&select(TABLE, &["record"]), Fields::json::<Trigger>)?;
     all.cold_sort_by(|one, other| one.name.cmp(&other.name));
     Ok(all)
 }
 
 /// Returns the statuses by [`Trigger::key`].
-pub fn statuses(sql: &mut Sql<'_>) -> Result<HashMap<String, TriggerStatus>> {
+pub(super) fn statuses(sql: &mut Sql<'_>) -> Result<HashMap<String, TriggerStatus>> {
     sql.rows(&select(TABLE, &["id", "status"]), |row| Ok((row.text()?, row.json()?))).map(HashMap::from_iter)
 }
 
 /// Returns `None` if the trigger has been removed.
-pub fn status(sql: &mut Sql<'_>, trigger: &Trigger) -> Result<Option<TriggerStatus>> {
+pub(super) fn status(sql: &mut Sql<'_>, trigger: &Trigger) -> Result<Option<TriggerStatus>> {
     sql.row(select(TABLE, &["status"]).and_where(column("id").eq(trigger.key())), Fields::json)
 }
 
-pub fn set_status(sql: &mut Sql<'_>, trigger: &Trigger, status: &TriggerStatus) -> Result<()> {
+pub(super) fn set_status(sql: &mut Sql<'_>, trigger: &Trigger, status: &TriggerStatus) -> Result<()> {
     let mut update = Query::update();
     sql.run(update.table(TABLE).value("status", to_json(status)?).and_where(column("id").eq(trigger.key()))).map(drop)
 }
 
-pub fn insert(sql: &mut Sql<'_>, trigger: &Trigger, status: &TriggerStatus) -> Result<()> {
+pub(super) fn insert(sql: &mut Sql<'_>, trigger: &Trigger, status: &TriggerStatus) -> Result<()> {
     let row = vec![trigger.key().into(), to_json(trigger)?.into(), to_json(status)?.into()];
     sql.insert(TABLE, &["id", "record", "status"], vec![row])
 }
 
 /// Replaces the record of a trigger whose zone has been restored.
-pub fn update(sql: &mut Sql<'_>, trigger: &Trigger) -> Result<()> {
+pub(crate) fn update(sql: &mut Sql<'_>, trigger: &Trigger) -> Result<()> {
     let mut update = Query::update();
     sql.run(update.table(TABLE).value("record", to_json(trigger)?).and_where(column("id").eq(trigger.key()))).map(drop)
 }
 
-pub fn delete(sql: &mut Sql<'_>, trigger: &Trigger) -> Result<()> {
+pub(super) fn delete(sql: &mut Sql<'_>, trigger: &Trigger) -> Result<()> {
     sql.delete(TABLE, column("id").eq(trigger.key())).map(drop)
 }

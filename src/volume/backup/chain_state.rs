@@ -15,7 +15,7 @@ use crate::volume::data_dir::Layout;
 
 /// A full backup and the incremental backups that build on it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Chain {
+pub(crate) struct Chain {
     /// The number of the newest backup, and the time of its state.
     pub newest: Option<(u64, Timestamp)>,
     /// The size of the full backup.
@@ -37,7 +37,7 @@ const FULL_BYTES_PER_INCREMENT: u64 = 64 << 10;
 
 impl Chain {
     /// The number of the backup that the next one builds on; `None` if the next one must be full.
-    pub fn base(&self) -> Option<u64> {
+    pub(super) fn base(&self) -> Option<u64> {
         let most = MAX_INCREMENTS.max(self.full_bytes / FULL_BYTES_PER_INCREMENT);
         let is_long =
             u64::from(self.increments) >= most || self.increments_bytes > self.full_bytes.max(MIN_INCREMENTS_BYTES);
@@ -46,7 +46,7 @@ impl Chain {
 
     /// Returns the chain with one more backup. A full backup starts a new chain. `files` is the hash of its
     /// configuration files.
-    pub fn with(self, newest: (u64, Timestamp), bytes: u64, files: u64, is_incremental: bool) -> Chain {
+    pub(super) fn with(self, newest: (u64, Timestamp), bytes: u64, files: u64, is_incremental: bool) -> Chain {
         let newest = Some(newest);
         match is_incremental {
             true => Chain {
@@ -75,7 +75,7 @@ fn applied(metastore: &dyn Metastore) -> Result<Option<Lsn>> {
 }
 
 /// The number of the last backup that this data directory knows of; 0 before the first.
-pub fn last_number(path: &Path) -> Result<u64> {
+pub(crate) fn last_number(path: &Path) -> Result<u64> {
     match fs::read_to_string(path) {
         Ok(text) => {
             text.trim().parse().map_err(|_| Error::Corrupt(format!("{} does not contain a number", path.display())))
@@ -87,7 +87,7 @@ pub fn last_number(path: &Path) -> Result<u64> {
 
 /// Durably records a backup's number, before the backup is stored. A data directory that finds a higher number in the
 /// store is therefore an outdated copy.
-pub fn record_last_number(path: &Path, number: u64) -> Result<()> {
+pub(crate) fn record_last_number(path: &Path, number: u64) -> Result<()> {
     write_atomically(path, format!("{number}\n").as_bytes())
 }
 
@@ -97,12 +97,12 @@ fn time_path(layout: &Layout) -> PathBuf {
 }
 
 /// The time that [`record_time`] has kept.
-pub fn recorded_time(layout: &Layout) -> Option<Timestamp> {
+pub(super) fn recorded_time(layout: &Layout) -> Option<Timestamp> {
     decode("backup time", &fs::read(time_path(layout)).ok()?).ok().flatten()
 }
 
 /// Keeps the time of the newest backup's state, or that there is none. It is only reported, so it is not synced.
-pub fn record_time(layout: &Layout, taken: Option<Timestamp>) {
+pub(crate) fn record_time(layout: &Layout, taken: Option<Timestamp>) {
     let write = |bytes| fs::write(time_path(layout), bytes).map_err(|error| Error::from_io("write a file", &error));
     if let Err(error) = encode(&taken).and_then(write) {
         tracing::warn!("cannot record the time of the backup: {error}");
@@ -110,13 +110,13 @@ pub fn record_time(layout: &Layout, taken: Option<Timestamp>) {
 }
 
 /// Saves the chain and the changes since its newest backup. The metastore must not change afterwards.
-pub fn save_state(path: &Path, metastore: &dyn Metastore, chain: Chain, changes: &Changes) -> Result<()> {
+pub(super) fn save_state(path: &Path, metastore: &dyn Metastore, chain: Chain, changes: &Changes) -> Result<()> {
     let saved = SavedState { chain, applied: applied(metastore)?, changes: changes.encode()? };
     write_atomically(path, &encode(&saved)?)
 }
 
 /// Durably deletes the saved state, so that the next backup is a full one.
-pub fn forget(path: &Path) -> Result<()> {
+pub(crate) fn forget(path: &Path) -> Result<()> {
     let removed = match fs::remove_file(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
@@ -126,7 +126,7 @@ pub fn forget(path: &Path) -> Result<()> {
 }
 
 /// Loads the saved state and deletes it.
-pub fn take_state(path: &Path, metastore: &dyn Metastore) -> Result<(Chain, Changes)> {
+pub(super) fn take_state(path: &Path, metastore: &dyn Metastore) -> Result<(Chain, Changes)> {
     let saved = load_state(path, metastore)?;
     // From now on changes are tracked only in memory, so after a crash the saved ones would be incomplete.
     forget(path)?;
@@ -135,7 +135,7 @@ pub fn take_state(path: &Path, metastore: &dyn Metastore) -> Result<(Chain, Chan
 
 /// Loads the chain and the changes since its newest backup. Returns an empty chain and "everything changed" if there is
 /// no saved state, or if the metastore has applied more of the WAL since, as after a crash.
-pub fn load_state(path: &Path, metastore: &dyn Metastore) -> Result<(Chain, Changes)> {
+pub(super) fn load_state(path: &Path, metastore: &dyn Metastore) -> Result<(Chain, Changes)> {
     let saved: Option<SavedState> = fs::read(path).ok().and_then(|bytes| decode("backup chain state", &bytes).ok());
     if let Some(SavedState { chain, applied: then, changes }) = saved
         && then == applied(metastore)?

@@ -26,7 +26,7 @@ const DEPENDENCIES_ENTRY: &str = "dependencies-1";
 
 /// A full backup and those that build on it in a row: `count` objects with numbers from `first` to `last`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Span {
+pub(crate) struct Span {
     pub first: u64,
     pub last: u64,
     pub count: u64,
@@ -34,19 +34,19 @@ pub struct Span {
 
 /// What a backup's header tells another machine about the backups before it.
 #[derive(Default, Serialize, Deserialize)]
-pub struct Dependencies {
+pub(crate) struct Dependencies {
     pub spans: Vec<Span>,
     pub losses: BTreeMap<BlobId, Loss>,
 }
 
 impl Dependencies {
-    pub fn of(header: &Header) -> Result<Dependencies> {
+    pub(crate) fn of(header: &Header) -> Result<Dependencies> {
         let entry = header.files.iter().find(|(name, _)| name == DEPENDENCIES_ENTRY);
         entry.map_or(Ok(Dependencies::default()), |(_, bytes)| decode("dependencies of a backup", bytes))
     }
 
     /// Puts them into a header, in place of any that it has.
-    pub fn add_to(&self, header: &mut Header) -> Result<()> {
+    pub(crate) fn add_to(&self, header: &mut Header) -> Result<()> {
         header.files.retain(|(name, _)| name != DEPENDENCIES_ENTRY);
         header.files.push((DEPENDENCIES_ENTRY.to_owned(), encode(self)?.into()));
         Ok(())
@@ -55,14 +55,19 @@ impl Dependencies {
 
 /// The base of each backup that some others depend on, and the objects at which the search has ended early.
 #[derive(Default)]
-pub struct Links {
+pub(crate) struct Links {
     bases: BTreeMap<u64, Option<u64>>,
     flaws: BTreeMap<u64, Flaw>,
 }
 
 impl Links {
     /// Follows the chains of the backups `wanted`. The store has the ascending `numbers`.
-    pub fn trace(repository: &BackupRepository, numbers: &[u64], spans: &[Span], wanted: &[u64]) -> Result<Links> {
+    pub(super) fn trace(
+        repository: &BackupRepository,
+        numbers: &[u64],
+        spans: &[Span],
+        wanted: &[u64],
+    ) -> Result<Links> {
         // In a span that is whole, the first backup is full, and each other builds on the one before it.
         let mut implied = BTreeMap::new();
         for span in spans {
@@ -99,19 +104,19 @@ impl Links {
     }
 
     /// A backup and those that it builds on, oldest first.
-    pub fn chain(&self, number: u64) -> Vec<u64> {
+    pub(crate) fn chain(&self, number: u64) -> Vec<u64> {
         let mut chain = Vec::from_iter(std::iter::successors(Some(number), |link| *self.bases.get(link)?));
         chain.reverse();
         chain
     }
 
     /// Whether an object is the readable start of a backup that was traced.
-    pub fn has(&self, number: u64) -> bool {
+    pub(super) fn has(&self, number: u64) -> bool {
         self.bases.contains_key(&number)
     }
 
     /// All such objects, in ascending order.
-    pub fn all(&self) -> Vec<u64> {
+    pub(crate) fn all(&self) -> Vec<u64> {
         self.bases.keys().copied().collect()
     }
 
@@ -133,7 +138,7 @@ impl Links {
 
     /// Finds what the ascending backups `kept` have lost. The chains of `reread` are read whole, and with them the objects
     /// that are `known` to be unreadable. Without any to read, those are taken to be unreadable still.
-    pub fn losses(
+    pub(super) fn losses(
         &self,
         repository: &BackupRepository,
         kept: &[u64],
@@ -204,7 +209,7 @@ impl ChainReader {
 
 /// How thorough a check is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Depth {
+pub(crate) enum Depth {
     /// Looks for all kept backups in the store's listing.
     Listing,
     /// Looks for the newest chain, and reads those of its objects that this process has not read yet.
@@ -216,7 +221,7 @@ pub enum Depth {
 }
 
 /// What the owner of a store expects it to have.
-pub struct Expected {
+pub(crate) struct Expected {
     /// The kept backups in ascending order, and the newest one in any case.
     pub kept: Vec<u64>,
     pub spans: Vec<Span>,
@@ -226,7 +231,7 @@ pub struct Expected {
 
 /// The result of a check.
 #[derive(Default)]
-pub struct Checked {
+pub(crate) struct Checked {
     /// Those of the backups' own objects; `None` if they are as they were known.
     losses: Option<BTreeMap<BlobId, Loss>>,
     /// Whether the newest chain depends on another key than the one that encrypts new objects.
@@ -234,7 +239,7 @@ pub struct Checked {
 }
 
 impl Checked {
-    pub fn update(&self, findings: &mut Findings) {
+    pub(crate) fn update(&self, findings: &mut Findings) {
         if let Some(losses) = &self.losses {
             findings.losses.retain(|id, _| !is_backup(*id));
             findings.losses.extend(losses);
@@ -245,7 +250,7 @@ impl Checked {
 /// Checks the chains of a store for its owner. Backups may go on meanwhile: an object is deleted only when no kept backup
 /// needs it, so its loss affects none.
 #[derive(Default)]
-pub struct ChainChecker {
+pub(crate) struct ChainChecker {
     verified: Mutex<VerifiedChain>,
 }
 
@@ -258,7 +263,7 @@ struct VerifiedChain {
 }
 
 impl ChainChecker {
-    pub fn check(
+    pub(crate) fn check(
         &self,
         repository: &BackupRepository,
         expected: &Expected,
@@ -314,7 +319,7 @@ fn has_old_key(repository: &BackupRepository, chain: &[u64]) -> Result<bool> {
 }
 
 /// A backup's chain, ready to be read.
-pub struct LoadedChain {
+pub(crate) struct LoadedChain {
     /// Oldest first.
     pub numbers: Vec<u64>,
     /// That of the last one.
@@ -324,7 +329,7 @@ pub struct LoadedChain {
 }
 
 /// Finds the chain that ends with `last`. Those of its objects that are among the ascending `numbers` are fetched ahead.
-pub fn chain_of(repository: &BackupRepository, numbers: &[u64], last: u64) -> Result<LoadedChain> {
+pub(crate) fn chain_of(repository: &BackupRepository, numbers: &[u64], last: u64) -> Result<LoadedChain> {
     let header = repository.header(last)?;
     let spans = Dependencies::of(&header)?.spans;
     let start = match header.base {

@@ -12,7 +12,7 @@ use super::retention::UNKNOWN_IDS;
 const PAGE_OBJECTS: usize = 1000;
 
 /// The methods of `CloudStore` with these names, for code that is also built without it.
-pub trait StoreClient: Send + Sync {
+pub(crate) trait StoreClient: Send + Sync {
     fn time_ms(&self) -> Option<i64>;
     fn is_bucket(&self) -> bool;
     fn takeover_id(&self) -> Result<u64>;
@@ -62,7 +62,7 @@ impl StoreClient for nexus_drivers::object_store::CloudStore {
 
 /// One of a volume's remote stores, without its cache.
 #[derive(Clone)]
-pub struct Connection {
+pub(crate) struct Connection {
     pub id: StoreId,
     pub client: Arc<dyn StoreClient>,
     pub objects: Arc<dyn ObjectStore>,
@@ -75,7 +75,7 @@ pub struct Connection {
 }
 
 /// Lists the backups and the objects of a store, with their lengths where the listing shows them.
-pub fn list_objects(store: &dyn ObjectStore) -> Result<BTreeMap<BlobId, Option<u64>>> {
+pub(crate) fn list_objects(store: &dyn ObjectStore) -> Result<BTreeMap<BlobId, Option<u64>>> {
     let mut found = BTreeMap::new();
     loop {
         let after = found.last_key_value().map_or(BlobId::NONE, |(id, _)| *id);
@@ -88,14 +88,18 @@ pub fn list_objects(store: &dyn ObjectStore) -> Result<BTreeMap<BlobId, Option<u
 }
 
 /// The counter from which a new owner numbers the blobs of `writer`: well above the listing and every earlier takeover.
-pub fn first_id_after(client: &dyn StoreClient, listing: &BTreeMap<BlobId, Option<u64>>, writer: u32) -> Result<u64> {
+pub(crate) fn first_id_after(
+    client: &dyn StoreClient,
+    listing: &BTreeMap<BlobId, Option<u64>>,
+    writer: u32,
+) -> Result<u64> {
     let own = listing.keys().map(|id| id.origin()).filter(|(by, _)| *by == writer);
     let highest = own.map(|(_, counter)| counter).max().unwrap_or(0);
     Ok(highest.max(client.takeover_id()?) + UNKNOWN_IDS)
 }
 
 /// Refuses to take a store back that lacks `missing` of the objects of the live files.
-pub fn check_nothing_missing(missing: usize) -> nexus_errors::CodedResult<()> {
+pub(crate) fn check_nothing_missing(missing: usize) -> nexus_errors::CodedResult<()> {
     if missing == 0 {
         return Ok(());
     }

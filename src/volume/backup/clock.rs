@@ -23,7 +23,7 @@ const READING_LIFE: Duration = Duration::from_secs(24 * 3600);
 
 /// A reading of the clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Moment {
+pub(crate) struct Moment {
     /// The Unix time.
     pub time_ms: i64,
     /// Has no fixed origin, and never jumps because of one clock.
@@ -59,7 +59,7 @@ impl<T> Aging<T> {
 
 /// The clock of the backups in one store.
 #[derive(Default)]
-pub struct BackupClock {
+pub(crate) struct BackupClock {
     last: Mutex<Option<Aging<Moment>>>,
     resumed: Mutex<Option<Moment>>,
     readings: Mutex<Option<Aging<Readings>>>,
@@ -67,14 +67,14 @@ pub struct BackupClock {
 
 impl BackupClock {
     /// Continues from the moment that an earlier process or another member has recorded. Repeating it has no effect.
-    pub fn resume(&self, moment: Moment) {
+    pub(crate) fn resume(&self, moment: Moment) {
         if self.resumed.lock().replace(moment) != Some(moment) {
             *self.last.lock() = Some(Aging::new(moment));
         }
     }
 
     /// Reads the clock. It rarely sends a request.
-    pub fn read(&self, local: Timestamp, store: &dyn StoreClient) -> Moment {
+    pub(crate) fn read(&self, local: Timestamp, store: &dyn StoreClient) -> Moment {
         let local_ms = to_ms(local);
         let known = self.readings.lock().filter(|known| {
             let expected = known.value.local_ms.saturating_add_unsigned(known.age_ms());
@@ -104,12 +104,12 @@ impl BackupClock {
     }
 
     /// The present according to the last reading and the monotonic clock.
-    pub fn estimate(&self) -> Option<Moment> {
+    pub(crate) fn estimate(&self) -> Option<Moment> {
         self.last.lock().as_ref().map(extrapolate)
     }
 
     /// Corrects a time of this machine, if its clock is known to be wrong.
-    pub fn correct(&self, local: Timestamp) -> Timestamp {
+    pub(crate) fn correct(&self, local: Timestamp) -> Timestamp {
         match self.skew_s().and(self.estimate()) {
             Some(moment) => from_ms(moment.time_ms),
             None => local,
@@ -117,7 +117,7 @@ impl BackupClock {
     }
 
     /// Says that the two clocks disagree, if they do.
-    pub fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<String> {
         let skew_s = self.skew_s()?;
         let side = if skew_s > 0 { "ahead of" } else { "behind" };
         Some(format!("this machine's clock is {} s {side} the store's: correct the one that is wrong", skew_s.abs()))
@@ -158,12 +158,12 @@ fn agree(one_ms: i64, other_ms: i64) -> bool {
 }
 
 /// Converts a time to Unix milliseconds.
-pub fn to_ms(time: Timestamp) -> i64 {
+pub(crate) fn to_ms(time: Timestamp) -> i64 {
     time.sec.saturating_mul(1000).saturating_add(i64::from(time.nsec / 1_000_000))
 }
 
 /// Converts Unix milliseconds to a time.
-pub fn from_ms(time_ms: i64) -> Timestamp {
+pub(crate) fn from_ms(time_ms: i64) -> Timestamp {
     Timestamp { sec: time_ms.div_euclid(1000), nsec: time_ms.rem_euclid(1000) as u32 * 1_000_000 }
 }
 

@@ -47,7 +47,7 @@ impl fmt::Display for Flaw {
 
 /// Returns whether reading an object has failed because it is damaged or missing, and not because the store is
 /// unreachable or a key was not given.
-pub fn is_damage(error: &Error) -> bool {
+pub(crate) fn is_damage(error: &Error) -> bool {
     matches!(error, Error::NotFound | Error::Corrupt(_) | Error::UnknownVersion(_) | Error::Io(_))
         && !TransformStore::is_missing_key(error)
 }

@@ -17,13 +17,13 @@ use super::repository::BackupRepository;
 use super::retention::Retention;
 use crate::volume::data_dir::{FORMAT, keeps_earlier_backups};
 
-pub const MAGIC: &[u8; 8] = b"NXSKEEP1";
+pub(super) const MAGIC: &[u8; 8] = b"NXSKEEP1";
 /// The longest index that a reader accepts.
 const MAX_BYTES: u64 = 16 << 20;
 
 /// The kept backups of a volume, as of one of them.
 #[derive(Serialize, Deserialize)]
-pub struct Index {
+pub(crate) struct Index {
     /// The URL and the resolved endpoint that it was written to.
     pub origin: String,
     /// Whether a fenced owner can still take the store back.
@@ -33,7 +33,7 @@ pub struct Index {
 }
 
 impl Index {
-    pub fn of(retention: &Retention, origin: &str) -> Index {
+    pub(crate) fn of(retention: &Retention, origin: &str) -> Index {
         let mut steps = Vec::new();
         let mut last_number = 0;
         let mut last_ms = 0;
@@ -49,12 +49,12 @@ impl Index {
     }
 
     /// Whether the backup with this header has an index.
-    pub fn follows(header: &Header) -> bool {
+    pub(super) fn follows(header: &Header) -> bool {
         header.files.iter().any(|(name, text)| name == FORMAT && keeps_earlier_backups(text))
     }
 
     /// The backups, oldest first.
-    pub fn backups(&self) -> Vec<ListedBackup> {
+    pub(super) fn backups(&self) -> Vec<ListedBackup> {
         let mut backups = Vec::<ListedBackup>::new();
         for mut backup in self.steps.iter().copied() {
             if let Some(last) = backups.last() {
@@ -66,14 +66,14 @@ impl Index {
         backups
     }
 
-    pub fn to_section(&self) -> Result<Vec<u8>> {
+    pub(super) fn to_section(&self) -> Result<Vec<u8>> {
         let body = encode_hashed(self)?;
         let len = (body.len() as u64).to_be_bytes();
         Ok([&MAGIC[..], &len, &body, &len].concat())
     }
 
     /// Reads a section from after its magic.
-    pub fn read_section(section: &mut dyn Read) -> Result<Index> {
+    pub(crate) fn read_section(section: &mut dyn Read) -> Result<Index> {
         let len = read_length(section)?;
         let mut body = vec![0; len as usize];
         section.read_exact(&mut body).map_err(|_| damaged())?;
@@ -84,7 +84,7 @@ impl Index {
     }
 
     /// Reads the index at the end of a backup.
-    pub fn read(repository: &BackupRepository, number: u64) -> Result<Index> {
+    pub(super) fn read(repository: &BackupRepository, number: u64) -> Result<Index> {
         let size = repository.size(number)?;
         let tail = |bytes: u64| repository.get(number, size.saturating_sub(bytes)..size);
         let len = read_length(&mut &*tail(8)?)?;
@@ -99,13 +99,13 @@ fn read_length(from: &mut dyn Read) -> Result<u64> {
 }
 
 /// Encodes a list of backups, followed by its hash.
-pub fn encode_hashed(value: &impl Serialize) -> Result<Vec<u8>> {
+pub(super) fn encode_hashed(value: &impl Serialize) -> Result<Vec<u8>> {
     let bytes = encode(value)?;
     Ok([&bytes[..], &xxh3_64(&bytes).to_be_bytes()].concat())
 }
 
 /// Verifies and decodes the result of [`encode_hashed`].
-pub fn decode_hashed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+pub(super) fn decode_hashed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     match bytes.split_last_chunk() {
         Some((body, hash)) if xxh3_64(body).to_be_bytes() == *hash => decode("list of backups", body),
         _ => Err(damaged()),

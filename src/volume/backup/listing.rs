@@ -51,7 +51,7 @@ pub enum BackupChoice {
 }
 
 /// The backups that have not expired.
-pub struct Listing {
+pub(crate) struct Listing {
     /// Oldest first.
     pub backups: Vec<ListedBackup>,
     /// All backups' objects, including those that others only build on.
@@ -64,7 +64,7 @@ pub struct Listing {
 
 impl Listing {
     /// Reads the list from the newest backup that has an intact one. Returns `None` if there is no backup.
-    pub fn read(repository: &BackupRepository) -> Result<Option<Listing>> {
+    pub(crate) fn read(repository: &BackupRepository) -> Result<Option<Listing>> {
         let numbers = repository.numbers()?;
         let mut backups = Vec::new();
         let mut newest_header = None;
@@ -105,7 +105,7 @@ impl Listing {
     /// Reads the list like [`Listing::read`], but also returns `None` if every header is known to be damaged.
     ///
     /// The caller goes on to delete what no listed backup needs. So a failure to read, which may pass, stays an error.
-    pub fn read_if_intact(repository: &BackupRepository) -> Result<Option<Listing>> {
+    pub(super) fn read_if_intact(repository: &BackupRepository) -> Result<Option<Listing>> {
         match Listing::read(repository) {
             Err(error @ (Error::Corrupt(_) | Error::NotFound)) if is_damage(&error) => Ok(None),
             listing => listing,
@@ -123,13 +123,13 @@ impl Listing {
     }
 
     /// Follows the chains of all backups.
-    pub fn links(&self, repository: &BackupRepository) -> Result<Links> {
+    pub(crate) fn links(&self, repository: &BackupRepository) -> Result<Links> {
         Links::trace(repository, &self.numbers, &Dependencies::of(&self.header)?.spans, &self.kept())
     }
 
     /// What the store's owner had found out about their content, and what is wrong with their chains now. A `deep` check
     /// reads those whole.
-    pub fn findings(&self, repository: &BackupRepository, links: &Links, deep: bool) -> Result<Findings> {
+    pub(crate) fn findings(&self, repository: &BackupRepository, links: &Links, deep: bool) -> Result<Findings> {
         let kept = self.kept();
         let mut losses = Dependencies::of(&self.header)?.losses;
         let unreadable = losses.iter().filter(|(id, loss)| is_backup(**id) && loss.flaw != Flaw::Missing);
@@ -142,7 +142,7 @@ impl Listing {
     }
 
     /// The backups with their verdicts, oldest first.
-    pub fn judge(&self, repository: &BackupRepository) -> Result<Vec<JudgedBackup>> {
+    pub(crate) fn judge(&self, repository: &BackupRepository) -> Result<Vec<JudgedBackup>> {
         let findings = self.findings(repository, &self.links(repository)?, false)?;
         let judge = |backup: &ListedBackup| JudgedBackup {
             backup: *backup,
@@ -152,12 +152,12 @@ impl Listing {
     }
 
     /// The highest number in the store. That backup may be damaged.
-    pub fn newest(&self) -> u64 {
+    pub(crate) fn newest(&self) -> u64 {
         self.numbers.last().copied().unwrap_or(0)
     }
 
     /// The number of the chosen backup, or of the newest.
-    pub fn choose(&self, choice: Option<BackupChoice>) -> CodedResult<u64> {
+    pub(crate) fn choose(&self, choice: Option<BackupChoice>) -> CodedResult<u64> {
         let (found, wanted) = match choice {
             None => return Ok(self.newest()),
             Some(BackupChoice::Until(time_ms)) => {
@@ -173,7 +173,7 @@ impl Listing {
     }
 
     /// The entry for the state that a backup has. A backup that only records an expiry has none of its own.
-    pub fn entry(&self, number: u64) -> Option<ListedBackup> {
+    pub(crate) fn entry(&self, number: u64) -> Option<ListedBackup> {
         self.backups.iter().rfind(|backup| backup.number <= number).copied()
     }
 }
@@ -182,7 +182,7 @@ impl Listing {
 /// is taken to be right, and each other backup gets a date just before the next right one.
 ///
 /// For example, the dates 100, 200, 7, 400, 500 become 100, 200, 399, 400, 500.
-pub fn put_times_in_order(backups: &mut [ListedBackup]) {
+pub(super) fn put_times_in_order(backups: &mut [ListedBackup]) {
     // For each length of a sequence, the lowest time with which one ends.
     let mut ends: Vec<i64> = Vec::new();
     // For each backup, the length of the longest sequence that ends with it.

@@ -121,14 +121,14 @@ mod survey {
     use super::*;
 
     /// A name of a file that lacks content.
-    pub struct LostFile {
+    pub(crate) struct LostFile {
         pub zone: ZoneIndex,
         /// Its path from the volume's root, for messages.
         pub path: String,
     }
 
     /// Finds the files with lost content in all zones, and writes the list.
-    pub fn record(engine: &Engine) -> Result<Vec<LostFile>> {
+    pub(crate) fn record(engine: &Engine) -> Result<Vec<LostFile>> {
         let places = mount_points(engine)?;
         let mut files = Vec::new();
         let mut list = String::new();
@@ -148,7 +148,7 @@ mod survey {
     }
 
     /// One path from the volume's root for each zone that has any, by the zones' ids.
-    pub fn mount_points(engine: &Engine) -> Result<HashMap<[u8; 16], String>> {
+    pub(crate) fn mount_points(engine: &Engine) -> Result<HashMap<[u8; 16], String>> {
         let zones = engine.fs.router().zones();
         let mut places = HashMap::from([(engine.root.info().id, String::new())]);
         let mut pending = vec![(ZoneIndex(0), String::new())];

@@ -23,7 +23,7 @@ const BATCH_RECORDS: usize = 256;
 
 /// What a restore needs besides the zone's records.
 #[derive(Serialize, Deserialize)]
-pub struct Manifest {
+pub(crate) struct Manifest {
     pub name: String,
     pub setting: Setting,
     /// Earlier backups have expired, even if they still exist.
@@ -35,7 +35,7 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    pub fn of(header: &Header) -> Result<Manifest> {
+    pub(crate) fn of(header: &Header) -> Result<Manifest> {
         let entry = header.files.iter().find(|(name, _)| name == MANIFEST_ENTRY);
         let (_, bytes) = entry
             .ok_or_else(|| Error::UnknownVersion("the backup is not in a format that this version knows".into()))?;
@@ -43,7 +43,7 @@ impl Manifest {
     }
 
     /// The entries of a backup's header.
-    pub fn entries(&self, exceptions: &Exceptions) -> Result<Vec<(String, Vec<u8>)>> {
+    pub(crate) fn entries(&self, exceptions: &Exceptions) -> Result<Vec<(String, Vec<u8>)>> {
         Ok(vec![
             (MANIFEST_ENTRY.to_owned(), model::encode(self)?.into()),
             (EXCEPTIONS_ENTRY.to_owned(), model::encode(exceptions)?.into()),
@@ -53,14 +53,14 @@ impl Manifest {
 
 /// As a rule, each backup in the store is kept, is complete, and has its Unix time as its number.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Exceptions {
+pub(crate) struct Exceptions {
     /// Disjoint ranges of numbers.
     pub expired: Vec<Range<u64>>,
     irregular: BTreeMap<u64, ListedBackup>,
 }
 
 impl Exceptions {
-    pub fn of(header: &Header) -> Result<Exceptions> {
+    pub(crate) fn of(header: &Header) -> Result<Exceptions> {
         let entry = header.files.iter().find(|(name, _)| name == EXCEPTIONS_ENTRY);
         let mut exceptions =
             entry.map_or(Ok(Exceptions::default()), |(_, bytes)| model::decode("list of backups", bytes))?;
@@ -68,7 +68,7 @@ impl Exceptions {
         Ok(exceptions)
     }
 
-    pub fn expire(&mut self, mut numbers: Range<u64>) {
+    pub(crate) fn expire(&mut self, mut numbers: Range<u64>) {
         let Range { start, end } = numbers;
         for touching in self.expired.extract_if(.., |other| other.start <= end && start <= other.end) {
             numbers = numbers.start.min(touching.start)..numbers.end.max(touching.end);
@@ -77,17 +77,17 @@ impl Exceptions {
         self.expired.push(numbers);
     }
 
-    pub fn has_expired(&self, number: u64) -> bool {
+    pub(crate) fn has_expired(&self, number: u64) -> bool {
         self.expired.iter().any(|numbers| numbers.contains(&number))
     }
 
     /// The number below which all backups have expired.
-    pub fn horizon(&self) -> u64 {
+    pub(crate) fn horizon(&self) -> u64 {
         self.expired.iter().find(|numbers| numbers.start == 0).map_or(0, |numbers| numbers.end)
     }
 
     /// Records a backup, unless it follows the rule.
-    pub fn note(&mut self, number: u64, time_s: u64, is_complete: bool) {
+    pub(crate) fn note(&mut self, number: u64, time_s: u64, is_complete: bool) {
         if (time_s != number || !is_complete) && !self.has_expired(number) {
             self.irregular.insert(number, ListedBackup { number, is_complete, ..regular(time_s) });
         }
@@ -98,19 +98,24 @@ fn regular(number: u64) -> ListedBackup {
     ListedBackup { number, time_ms: number.cast_signed().saturating_mul(1000), is_complete: true }
 }
 
-pub fn is_of_zone(header: &Header) -> bool {
+pub(crate) fn is_of_zone(header: &Header) -> bool {
     header.files.iter().any(|(name, _)| name.starts_with("zone-store-"))
 }
 
 /// Those of the backups with these numbers that are kept according to `header`.
-pub fn listed(header: &Header, numbers: &[u64]) -> Result<Vec<ListedBackup>> {
+pub(super) fn listed(header: &Header, numbers: &[u64]) -> Result<Vec<ListedBackup>> {
     let exceptions = Exceptions::of(header)?;
     let kept = numbers.iter().filter(|number| !exceptions.has_expired(**number));
     Ok(kept.map(|number| exceptions.irregular.get(number).copied().unwrap_or(regular(*number))).collect())
 }
 
 /// Writes the state of a backup into an empty metastore, with all extents in the store's objects.
-pub fn load(repository: &BackupRepository, listing: &Listing, number: u64, image: &dyn Metastore) -> Result<Manifest> {
+pub(crate) fn load(
+    repository: &BackupRepository,
+    listing: &Listing,
+    number: u64,
+    image: &dyn Metastore,
+) -> Result<Manifest> {
     let LoadedChain { numbers, header, repository } = chain_of(repository, &listing.numbers, number)?;
     for link in numbers {
         repository.read(link, |bytes| nexus_zone::backup::apply(&mut BufReader::new(bytes), image))?;

@@ -94,7 +94,7 @@ pub(super) struct BackupManager {
 impl BackupManager {
     /// Starts the backup threads. Must be called before the garbage collector starts, so that it deletes nothing that
     /// the newest remote backup refers to.
-    pub fn start(
+    pub(super) fn start(
         engine: Arc<Engine>,
         remote: Option<remote::Parts>,
         recorder: Option<Arc<Recorder>>,
@@ -136,7 +136,7 @@ impl BackupManager {
     }
 
     /// Begins the backups of a volume that has made none, in an added store. That gets the local content too.
-    pub fn begin_in(&self, store: Connection) -> Result<()> {
+    pub(super) fn begin_in(&self, store: Connection) -> Result<()> {
         let engine = &self.engine;
         let failed = |error| engine.error("begin the backups of", error);
         let Some(recorder) = self.recorder.clone().filter(|_| self.schedule != BackupTimes::Never) else {
@@ -154,24 +154,24 @@ impl BackupManager {
     }
 
     /// The remote backups, if the volume makes any.
-    pub fn remote(&self) -> Option<&Backups> {
+    pub(super) fn remote(&self) -> Option<&Backups> {
         self.remote.get().map(|remote| &**remote)
     }
 
     /// The remote backups, for another thread.
-    pub fn shared_remote(&self) -> Option<Arc<Backups>> {
+    pub(super) fn shared_remote(&self) -> Option<Arc<Backups>> {
         self.remote.get().cloned()
     }
 
     /// Makes a remote backup of the current metadata, if the volume makes any.
-    pub fn back_up(&self) -> Result<()> {
+    pub(super) fn back_up(&self) -> Result<()> {
         let Some(remote) = self.remote.get() else { return Ok(()) };
         let made = remote.hurry(|| remote.make(&Stop::after(REQUEST_TIMEOUT)));
         made.map_err(|error| self.engine.error("back up the metadata of", error))
     }
 
     /// Does as [`BackupManager::back_up`], after checking what that backup will depend on.
-    pub fn check_and_back_up(&self) -> Result<()> {
+    pub(super) fn check_and_back_up(&self) -> Result<()> {
         let Some(remote) = self.remote.get() else { return Ok(()) };
         remote.check(Depth::Unread).map_err(|error| self.engine.error("check the backups of", error))?;
         self.back_up()?;
@@ -180,7 +180,7 @@ impl BackupManager {
     }
 
     /// Runs `upload`, and again whenever it has failed on a full store that expiring backups could free.
-    pub fn with_room<T>(
+    pub(super) fn with_room<T>(
         &self,
         expiry: Expiry,
         upload: impl Fn() -> nexus_kernel::Result<T>,
@@ -189,7 +189,7 @@ impl BackupManager {
     }
 
     /// Makes a remote backup, and drops the earlier ones unless the user has set a time to keep them.
-    pub fn back_up_and_drop_default(&self) -> Result<()> {
+    pub(super) fn back_up_and_drop_default(&self) -> Result<()> {
         let Some(remote) = self.remote.get() else { return Ok(()) };
         remote
             .hurry(|| remote.make_and_drop_default())
@@ -197,7 +197,7 @@ impl BackupManager {
     }
 
     /// Uploads all pending content and backs it up, if the volume makes remote backups.
-    pub fn finish(&self, timeout: Duration) -> Result<()> {
+    pub(super) fn finish(&self, timeout: Duration) -> Result<()> {
         let Some(remote) = self.remote.get() else { return Ok(()) };
         // A periodic backup that still waits would only be superseded.
         self.stop();
@@ -206,7 +206,7 @@ impl BackupManager {
     }
 
     /// Reads the local backups. Returns a description of the damage, if there is any.
-    pub fn verify_local(&self) -> Option<String> {
+    pub(super) fn verify_local(&self) -> Option<String> {
         let layout = Layout::of(self.engine.path());
         let problem = "the second copy of the metadata cannot be read";
         match &self.local {
@@ -219,12 +219,12 @@ impl BackupManager {
     }
 
     /// Stops the backup threads.
-    pub fn stop(&self) {
+    pub(super) fn stop(&self) {
         self.workers.lock().clear();
     }
 
     /// Makes the final backups and saves the chain state. The root zone must be closed, and the WAL still open.
-    pub fn close(&self) -> Result<()> {
+    pub(super) fn close(&self) -> Result<()> {
         if let Some(remote) = self.remote.get() {
             remote.close().map_err(|error| self.engine.error("save the backup state of", error))?;
         }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::input;
 
 const HOUR_S: u64 = 3600;
-pub const DAY_S: u64 = 24 * HOUR_S;
+pub(super) const DAY_S: u64 = 24 * HOUR_S;
 /// The words for intervals.
 const INTERVALS: [(&str, u64); 6] = [
     ("all", 0),
@@ -23,7 +23,7 @@ const INTERVALS: [(&str, u64); 6] = [
     ("yearly", 365 * DAY_S),
 ];
 /// Every backup lists the kept ones, which limits their number.
-pub const MAX_BACKUPS: u64 = 2000;
+pub(super) const MAX_BACKUPS: u64 = 2000;
 
 /// Keeps the last backup of each interval for some time after the next one was made.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -40,10 +40,10 @@ pub struct KeepPolicy(Vec<KeepTier>);
 
 impl KeepPolicy {
     /// Keeps only the newest backup.
-    pub const NEWEST: KeepPolicy = KeepPolicy(Vec::new());
+    pub(crate) const NEWEST: KeepPolicy = KeepPolicy(Vec::new());
 
     /// Keeps all backups for some time.
-    pub fn all_for(keep_seconds: u64) -> KeepPolicy {
+    pub(crate) fn all_for(keep_seconds: u64) -> KeepPolicy {
         KeepPolicy(Vec::from_iter((keep_seconds > 0).then_some(KeepTier { every_seconds: 0, keep_seconds })))
     }
 
@@ -92,7 +92,7 @@ impl KeepPolicy {
     }
 
     /// Reverses [`KeepPolicy::encode`].
-    pub fn decode(text: &str) -> Option<KeepPolicy> {
+    pub(crate) fn decode(text: &str) -> Option<KeepPolicy> {
         let decode = |tier: &str| {
             let (every, keep) = tier.split_once(':').unwrap_or(("0", tier));
             Some(KeepTier { every_seconds: every.parse().ok()?, keep_seconds: keep.parse().ok()? })

@@ -8,7 +8,7 @@ use nexus_kernel::{BlobId, ObjectStore, Result, block_on};
 use parking_lot::Mutex;
 
 /// How much of each object is fetched. Most incremental backups are much smaller.
-pub const START_BYTES: u64 = 128 << 10;
+pub(super) const START_BYTES: u64 = 128 << 10;
 /// The number of objects that are fetched together.
 const WINDOW_OBJECTS: usize = 128;
 /// Beyond this, earlier windows are dropped.
@@ -17,13 +17,13 @@ const MAX_THREADS: usize = 64;
 
 /// The length and the first bytes of an object.
 #[derive(Clone)]
-pub struct ObjectStart {
+pub(crate) struct ObjectStart {
     pub len: u64,
     pub bytes: Bytes,
 }
 
 /// The objects that are about to be read, forwards or backwards.
-pub struct Preloader {
+pub(crate) struct Preloader {
     /// In ascending order.
     numbers: Vec<u64>,
     /// `None` if fetching has failed, which the read itself will report.
@@ -31,12 +31,12 @@ pub struct Preloader {
 }
 
 impl Preloader {
-    pub fn new(numbers: Vec<u64>) -> Preloader {
+    pub(crate) fn new(numbers: Vec<u64>) -> Preloader {
         Preloader { numbers, fetched: Mutex::default() }
     }
 
     /// Returns the start of an object, after fetching it with its neighbours.
-    pub fn get(&self, store: &dyn ObjectStore, number: u64) -> Option<ObjectStart> {
+    pub(super) fn get(&self, store: &dyn ObjectStore, number: u64) -> Option<ObjectStart> {
         let mut fetched = self.fetched.lock();
         if !fetched.contains_key(&number) {
             let window = self.numbers.rchunks(WINDOW_OBJECTS).find(|window| window.binary_search(&number).is_ok())?;
@@ -56,7 +56,7 @@ fn fetch_start(store: &dyn ObjectStore, id: BlobId) -> Result<ObjectStart> {
 }
 
 /// Calls `request` for many items at once. Returns the results in the order of the items.
-pub fn in_parallel<I: Sync, T: Send>(items: &[I], request: impl Fn(&I) -> T + Sync) -> Vec<T> {
+pub(crate) fn in_parallel<I: Sync, T: Send>(items: &[I], request: impl Fn(&I) -> T + Sync) -> Vec<T> {
     let next = AtomicUsize::new(0);
     let results = Mutex::new(BTreeMap::new());
     let work = || {

@@ -19,7 +19,7 @@ use nexus_zone::backup::{Changes, Header, read_header};
 
 use super::chain_state::forget;
 use super::flaw::Flaw;
-pub use super::flaw::is_damage;
+pub(crate) use super::flaw::is_damage;
 use super::preload::{ObjectStart, Preloader, START_BYTES, in_parallel};
 use crate::config::Codec;
 
@@ -30,13 +30,13 @@ const READ_BYTES: u64 = 4 << 20;
 /// The unit in which a damaged object is read, which is the frame size of its compression.
 const SALVAGE_BYTES: u64 = 64 << 10;
 /// Objects from this number on are no backups, but the copies of other members' content that they need.
-pub const FIRST_COPY: u64 = BlobId::BEFORE_CONTENT.0 / 2 + 1;
+pub(crate) const FIRST_COPY: u64 = BlobId::BEFORE_CONTENT.0 / 2 + 1;
 /// Metadata compresses well.
 const CODEC: Codec = Codec { compression: Compression::Zstd(3), key: None };
 
 /// The backups of one volume in one store.
 #[derive(Clone)]
-pub struct BackupRepository {
+pub(crate) struct BackupRepository {
     /// The store without the compression that is added here, so that backups can be listed without reading all objects.
     list: Arc<dyn ObjectStore>,
     objects: Arc<dyn ObjectStore>,
@@ -47,7 +47,7 @@ pub struct BackupRepository {
 
 /// An object that the store has.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct StoredObject {
+pub(crate) struct StoredObject {
     number: u64,
     /// Only for noticing a change: it may be before or after compression.
     len: Option<u64>,
@@ -56,7 +56,7 @@ pub struct StoredObject {
 /// What can be read of an object.
 #[cfg(feature = "cluster")]
 #[derive(Default)]
-pub struct Salvaged {
+pub(crate) struct Salvaged {
     /// Its bytes, with zeros for those that cannot be read. The caller's checksums tell them from the real ones.
     pub bytes: Vec<u8>,
     /// Whether all could be read.
@@ -65,19 +65,19 @@ pub struct Salvaged {
 
 impl BackupRepository {
     /// A repository in `store`. If the store `is_plain`, backups are compressed here; otherwise its own codec applies.
-    pub fn new(store: Arc<dyn ObjectStore>, is_plain: bool, scratch: &Path) -> CodedResult<BackupRepository> {
+    pub(crate) fn new(store: Arc<dyn ObjectStore>, is_plain: bool, scratch: &Path) -> CodedResult<BackupRepository> {
         let objects =
             if is_plain { CODEC.wrap(store.clone(), None, scratch).or_code(ErrorCode::Io)? } else { store.clone() };
         Ok(BackupRepository { list: store, objects, is_plain, preloader: None })
     }
 
     /// The same repository for one pass over the objects with these ascending numbers.
-    pub fn preloading(&self, numbers: Vec<u64>) -> BackupRepository {
+    pub(crate) fn preloading(&self, numbers: Vec<u64>) -> BackupRepository {
         BackupRepository { preloader: Some(Arc::new(Preloader::new(numbers))), ..self.clone() }
     }
 
     /// Looks for the objects with these ascending numbers, without listing the whole store.
-    pub fn find(&self, numbers: &[u64]) -> Result<Vec<StoredObject>> {
+    pub(super) fn find(&self, numbers: &[u64]) -> Result<Vec<StoredObject>> {
         let (Some(first), Some(last)) = (numbers.first(), numbers.last()) else { return Ok(Vec::new()) };
         if self.is_plain {
             let mut listed = list(&*self.list, BlobId(first.saturating_sub(1)), BlobId(*last))?;
@@ -95,56 +95,56 @@ impl BackupRepository {
     }
 
     /// The key that encrypts new backups, if there is one.
-    pub fn current_key(&self) -> Option<KeyId> {
+    pub(crate) fn current_key(&self) -> Option<KeyId> {
         self.objects.key_ids().first().copied()
     }
 
     /// The key that an object is encrypted with.
-    pub fn key_of(&self, number: u64) -> Result<Option<KeyId>> {
+    pub(super) fn key_of(&self, number: u64) -> Result<Option<KeyId>> {
         block_on(self.objects.key_of(BlobId(number)))
     }
 
     /// Reads only the header of a backup.
-    pub fn header(&self, number: u64) -> Result<Header> {
+    pub(crate) fn header(&self, number: u64) -> Result<Header> {
         let reader = BackupReader { step_bytes: START_BYTES, ..self.reader(number)? };
         reader.read_with(read_header)
     }
 
     /// The numbers of the backups, in ascending order.
-    pub fn numbers(&self) -> Result<Vec<u64>> {
+    pub(crate) fn numbers(&self) -> Result<Vec<u64>> {
         numbers(&*self.list)
     }
 
     /// The numbers of the copies, in ascending order.
-    pub fn copies(&self) -> Result<Vec<u64>> {
+    pub(crate) fn copies(&self) -> Result<Vec<u64>> {
         let listed = list(&*self.list, BlobId(FIRST_COPY - 1), BlobId::BEFORE_CONTENT)?;
         Ok(listed.iter().map(|object| object.number).collect())
     }
 
     /// A number above those of all copies.
-    pub fn next_copy(&self) -> Result<u64> {
+    pub(crate) fn next_copy(&self) -> Result<u64> {
         Ok(self.copies()?.last().map_or(FIRST_COPY, |last| last + 1))
     }
 
     /// Reads a range of an object.
-    pub fn get(&self, number: u64, range: std::ops::Range<u64>) -> Result<Bytes> {
+    pub(crate) fn get(&self, number: u64, range: std::ops::Range<u64>) -> Result<Bytes> {
         block_on(self.objects.get(BlobId(number), range))
     }
 
     /// Stores a backup atomically and returns its size. Fails with [`Error::Exists`] if the number is taken.
-    pub fn put(&self, number: u64, file: File) -> Result<u64> {
+    pub(crate) fn put(&self, number: u64, file: File) -> Result<u64> {
         let len = file.metadata().map_err(|error| Error::from_io("stat a backup", &error))?.len();
         block_on(self.objects.put(BlobId(number), &mut BackupSource { file, len, at: 0 }))?;
         Ok(len)
     }
 
     /// Opens a backup for sequential reading.
-    pub fn open(&self, number: u64) -> Result<impl Read> {
+    pub(super) fn open(&self, number: u64) -> Result<impl Read> {
         self.reader(number)
     }
 
     /// The length of an object.
-    pub fn size(&self, number: u64) -> Result<u64> {
+    pub(crate) fn size(&self, number: u64) -> Result<u64> {
         Ok(block_on(self.objects.head(BlobId(number)))?.len)
     }
 
@@ -168,25 +168,25 @@ impl BackupRepository {
     }
 
     /// Calls `read` with the bytes of an object. If the store fails meanwhile, the result is the store's own error.
-    pub fn read<T>(&self, number: u64, read: impl FnOnce(&mut dyn Read) -> Result<T>) -> Result<T> {
+    pub(crate) fn read<T>(&self, number: u64, read: impl FnOnce(&mut dyn Read) -> Result<T>) -> Result<T> {
         self.reader(number)?.read_with(read)
     }
 
     /// Reads as much as possible of an object that may be damaged or missing.
     #[cfg(feature = "cluster")]
-    pub fn salvage(&self, number: u64) -> Result<Salvaged> {
+    pub(crate) fn salvage(&self, number: u64) -> Result<Salvaged> {
         salvage(&*self.objects, BlobId(number))
     }
 
     /// Deletes the backups that are not needed. Returns whether that has worked.
-    pub fn delete_unless(&self, is_needed: &dyn Fn(u64) -> bool) -> bool {
+    pub(super) fn delete_unless(&self, is_needed: &dyn Fn(u64) -> bool) -> bool {
         let old = self.numbers().map(|all| all.into_iter().filter(|old| !is_needed(*old)).collect::<Vec<_>>());
         let deleted = old.and_then(|old| self.delete(&old));
         deleted.inspect_err(|error| tracing::warn!("cannot delete old metadata backups yet: {error}")).is_ok()
     }
 
     /// Deletes backups.
-    pub fn delete(&self, numbers: &[u64]) -> Result<()> {
+    pub(crate) fn delete(&self, numbers: &[u64]) -> Result<()> {
         let ids: Vec<BlobId> = numbers.iter().map(|number| BlobId(*number)).collect();
         ids.chunks(BATCH_SIZE).try_for_each(|some| block_on(self.objects.delete_all(some)))
     }
@@ -194,7 +194,7 @@ impl BackupRepository {
 
 /// Reads as much as possible of an object of `store` that may be damaged or missing.
 #[cfg(feature = "cluster")]
-pub fn salvage(store: &dyn ObjectStore, id: BlobId) -> Result<Salvaged> {
+pub(crate) fn salvage(store: &dyn ObjectStore, id: BlobId) -> Result<Salvaged> {
     let len = match block_on(store.head(id)) {
         Err(error) if is_damage(&error) => return Ok(Salvaged::default()),
         head => head?.len,
@@ -218,7 +218,7 @@ pub fn salvage(store: &dyn ObjectStore, id: BlobId) -> Result<Salvaged> {
 }
 
 /// The numbers of the backups in `store`, in ascending order.
-pub fn numbers(store: &dyn ObjectStore) -> Result<Vec<u64>> {
+pub(crate) fn numbers(store: &dyn ObjectStore) -> Result<Vec<u64>> {
     Ok(list(store, BlobId::NONE, BlobId(FIRST_COPY - 1))?.iter().map(|object| object.number).collect())
 }
 

@@ -20,13 +20,13 @@ use serde::{Deserialize, Serialize};
 use super::policy::KeepPolicy;
 
 /// How long a new owner deletes nothing that was in the store at its takeover.
-pub const TAKEOVER_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
+const TAKEOVER_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
 /// An upper bound on the ids that a fenced owner may take, beyond those that are known.
-pub const UNKNOWN_IDS: u64 = 1 << 20;
+pub(crate) const UNKNOWN_IDS: u64 = 1 << 20;
 
 /// The first ids that were unused at some moment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct NextIds {
+pub(crate) struct NextIds {
     /// The counter of content.
     pub blob: u64,
     /// The number of the next copy of other members' content.
@@ -42,7 +42,7 @@ impl NextIds {
 
 /// A backup that has not expired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Kept {
+pub(crate) struct Kept {
     pub number: u64,
     /// It builds on no backup with a lower number.
     pub chain_start: u64,
@@ -60,7 +60,7 @@ pub struct Kept {
 
 impl Kept {
     /// A backup of which little is known, so that it may need any earlier backup and any object.
-    pub fn unknown(number: u64) -> Kept {
+    pub(crate) fn unknown(number: u64) -> Kept {
         Kept {
             number,
             chain_start: 0,
@@ -80,7 +80,7 @@ impl Kept {
 
 /// The latest change of the store's owner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Takeover {
+pub(crate) struct Takeover {
     pub elapsed_ms: u64,
     /// The newest backup at that moment.
     pub last_backup: u64,
@@ -91,7 +91,7 @@ pub struct Takeover {
 
 impl Takeover {
     /// How much longer it is reversible.
-    pub fn time_left(&self, elapsed_ms: u64) -> Option<Duration> {
+    pub(crate) fn time_left(&self, elapsed_ms: u64) -> Option<Duration> {
         let age = Duration::from_millis(elapsed_ms.saturating_sub(self.elapsed_ms));
         if self.is_reversible { TAKEOVER_TIME.checked_sub(age) } else { None }
     }
@@ -99,21 +99,21 @@ impl Takeover {
 
 /// An object that only backups may need.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Retired {
+pub(crate) struct Retired {
     pub last_backup: u64,
     pub len: u64,
 }
 
 /// The kept backups of one store, oldest first.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Retention {
+pub(crate) struct Retention {
     pub backups: Vec<Kept>,
     pub takeover: Option<Takeover>,
 }
 
 impl Retention {
     /// Adds the newest backup.
-    pub fn push(&mut self, backup: Kept, elapsed_ms: u64) {
+    pub(crate) fn push(&mut self, backup: Kept, elapsed_ms: u64) {
         for earlier in self.backups.iter_mut().rev().take_while(|earlier| earlier.replaced_ms.is_none()) {
             earlier.replaced_ms = Some(elapsed_ms);
         }
@@ -125,7 +125,12 @@ impl Retention {
     ///
     /// `is_whole` gives the verdict. Where it differs from what was known when a backup was made, both choices stay, since
     /// damage never deletes.
-    pub fn protect(&mut self, policy: &KeepPolicy, is_whole: &dyn Fn(&Kept) -> bool, elapsed_ms: u64) -> BTreeSet<u64> {
+    pub(crate) fn protect(
+        &mut self,
+        policy: &KeepPolicy,
+        is_whole: &dyn Fn(&Kept) -> bool,
+        elapsed_ms: u64,
+    ) -> BTreeSet<u64> {
         if let Some(takeover) = &mut self.takeover {
             takeover.is_reversible = takeover.time_left(elapsed_ms).is_some();
         }
@@ -149,13 +154,18 @@ impl Retention {
     }
 
     /// Expires the backups that were replaced at least `keep` ago.
-    pub fn expire(&mut self, keep: Duration, protected: &BTreeSet<u64>, elapsed_ms: u64) {
+    pub(crate) fn expire(&mut self, keep: Duration, protected: &BTreeSet<u64>, elapsed_ms: u64) {
         self.backups.retain(|backup| protected.contains(&backup.number) || backup.is_younger(keep, elapsed_ms));
     }
 
     /// Expires as few of the oldest backups as free `wanted_bytes` of `retired` and of their own objects, or else as much as
     /// can be freed. The largest state stays.
-    pub fn make_room(&mut self, wanted_bytes: u64, protected: &BTreeSet<u64>, retired: &BTreeMap<BlobId, Retired>) {
+    pub(crate) fn make_room(
+        &mut self,
+        wanted_bytes: u64,
+        protected: &BTreeSet<u64>,
+        retired: &BTreeMap<BlobId, Retired>,
+    ) {
         let largest = self.largest().map(|backup| backup.number);
         let without_up_to = |last: u64| {
             let mut rest = self.clone();
@@ -183,7 +193,12 @@ impl Retention {
 
     /// Expires the oldest backups until the rest take no more than the largest state does, or `min_cap_bytes`. That
     /// state stays and is not counted, since it is the one from before an `rm -rf`.
-    pub fn cap_bytes(&mut self, min_cap_bytes: u64, protected: &BTreeSet<u64>, retired: &BTreeMap<BlobId, Retired>) {
+    pub(super) fn cap_bytes(
+        &mut self,
+        min_cap_bytes: u64,
+        protected: &BTreeSet<u64>,
+        retired: &BTreeMap<BlobId, Retired>,
+    ) {
         let Some(largest) = self.largest() else { return };
         let mut essential = protected.clone();
         essential.insert(largest.number);
@@ -211,7 +226,7 @@ impl Retention {
     }
 
     /// Beyond `most` backups, expires the one that leaves the smallest gap for its age.
-    pub fn thin(&mut self, most: usize, protected: &BTreeSet<u64>, elapsed_ms: u64) {
+    pub(super) fn thin(&mut self, most: usize, protected: &BTreeSet<u64>, elapsed_ms: u64) {
         let mut essential = protected.clone();
         essential.extend(self.largest().map(|backup| backup.number));
         if self.backups.len() <= most + essential.len() {
@@ -232,20 +247,20 @@ impl Retention {
     }
 
     /// Whether an object that was retired with `last_backup` must stay.
-    pub fn needs_object(&self, id: BlobId, last_backup: u64) -> bool {
+    pub(crate) fn needs_object(&self, id: BlobId, last_backup: u64) -> bool {
         self.takeover.is_some_and(|takeover| takeover.is_reversible && takeover.next_ids.covers(id))
             || self.last_to_need(id, last_backup).is_some()
     }
 
     /// Whether the object of a backup must stay, because it is kept, or a kept or future one may build on it.
-    pub fn needs_backup(&self, number: u64) -> bool {
+    pub(crate) fn needs_backup(&self, number: u64) -> bool {
         // Only the first kept backup from this number on matters, since the chains of later ones start no earlier.
         let next = self.backups.get(self.backups.partition_point(|backup| backup.number < number));
         self.is_inherited(number) || next.is_none_or(|next| next.chain_start <= number)
     }
 
     /// The newest kept backup that may refer to a retired object.
-    pub fn last_to_need(&self, id: BlobId, mut last_backup: u64) -> Option<&Kept> {
+    pub(super) fn last_to_need(&self, id: BlobId, mut last_backup: u64) -> Option<&Kept> {
         // The other side may have used what this one had retired.
         if let Some(takeover) = self.takeover {
             last_backup = last_backup.max(takeover.last_backup);

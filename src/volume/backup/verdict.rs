@@ -22,7 +22,7 @@ use super::retention::Retention;
 use crate::volume::health::{Condition, ConditionKind};
 
 /// As [`Loss::last`], says that new backups are affected too.
-pub const ONGOING: u64 = u64::MAX;
+pub(crate) const ONGOING: u64 = u64::MAX;
 /// Beyond this many losses, one stands for the rest.
 const MAX_LOSSES: usize = 500;
 /// How long `status` tells of backups that were dropped from a full store: as long as the default might have kept them.
@@ -30,7 +30,7 @@ const NOTICE_MS: u64 = 24 * 3600 * 1000;
 
 /// An object's flaw, and the numbers of the first and the last backup that may need the object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Loss {
+pub(crate) struct Loss {
     pub flaw: Flaw,
     pub first: u64,
     pub last: u64,
@@ -38,7 +38,7 @@ pub struct Loss {
 
 impl Loss {
     /// The loss of content that was retired with `last_backup`, or is still in use. Returns `None` if no backup needs it.
-    pub fn of_content(retention: &Retention, id: BlobId, last_backup: u64, flaw: Flaw) -> Option<Loss> {
+    pub(crate) fn of_content(retention: &Retention, id: BlobId, last_backup: u64, flaw: Flaw) -> Option<Loss> {
         let last = match last_backup {
             ONGOING => ONGOING,
             // The previous owner may have deleted its objects rightly.
@@ -109,7 +109,7 @@ impl std::fmt::Display for Verdict {
 
 /// Backups that were dropped before their time, because the store was full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct EarlyExpiry {
+pub(crate) struct EarlyExpiry {
     pub count: u64,
     /// When the last of them was dropped.
     pub elapsed_ms: u64,
@@ -117,25 +117,25 @@ pub struct EarlyExpiry {
 
 /// What is known to be wrong with the backups in one store.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Findings {
+pub(crate) struct Findings {
     /// By the object's id. Those of the backups themselves sort first.
     pub losses: BTreeMap<BlobId, Loss>,
     pub early_expiry: Option<EarlyExpiry>,
 }
 
 /// Whether an object may be one of the store's previous owner.
-pub fn is_inherited(retention: &Retention, id: BlobId) -> bool {
+pub(crate) fn is_inherited(retention: &Retention, id: BlobId) -> bool {
     retention.takeover.is_some_and(|takeover| takeover.next_ids.covers(id))
 }
 
 /// Whether an object is a backup, and not content.
-pub fn is_backup(id: BlobId) -> bool {
+pub(crate) fn is_backup(id: BlobId) -> bool {
     id.0 < FIRST_COPY
 }
 
 impl Findings {
     /// What a new owner of the store takes over from the `losses` in its newest backup, which has the number `newest`.
-    pub fn inherited(mut losses: BTreeMap<BlobId, Loss>, newest: u64) -> Findings {
+    pub(crate) fn inherited(mut losses: BTreeMap<BlobId, Loss>, newest: u64) -> Findings {
         // Its own checks find those of the chains, and of the files that it has restored.
         losses.retain(|id, _| !is_backup(*id));
         for loss in losses.values_mut() {
@@ -145,7 +145,7 @@ impl Findings {
     }
 
     /// Judges a backup. `was_complete` is whether the stores had all of its content when it was made.
-    pub fn verdict(&self, number: u64, was_complete: bool) -> Verdict {
+    pub(crate) fn verdict(&self, number: u64, was_complete: bool) -> Verdict {
         // The losses of backups sort before those of content, so a broken chain is found first.
         match self.losses.iter().find(|(_, loss)| loss.affects(number)) {
             Some((&object, &Loss { flaw, .. })) if is_backup(object) => Verdict::Broken { object, flaw },
@@ -156,17 +156,17 @@ impl Findings {
     }
 
     /// Whether nothing can be restored from a backup, so that no other may build on it.
-    pub fn is_broken(&self, number: u64) -> bool {
+    pub(crate) fn is_broken(&self, number: u64) -> bool {
         matches!(self.verdict(number, true), Verdict::Broken { .. })
     }
 
     /// The number of kept backups that a loss affects.
-    pub fn count_damaged(&self, retention: &Retention) -> u64 {
+    pub(super) fn count_damaged(&self, retention: &Retention) -> u64 {
         retention.backups.iter().filter(|kept| self.verdict(kept.number, true) != Verdict::Complete).count() as u64
     }
 
     /// Records the result of reading content; `None` if it is intact.
-    pub fn set(&mut self, id: BlobId, loss: Option<Loss>) {
+    pub(crate) fn set(&mut self, id: BlobId, loss: Option<Loss>) {
         match loss {
             Some(loss) => self.losses.insert(id, loss),
             None => self.losses.remove(&id),
@@ -174,7 +174,7 @@ impl Findings {
     }
 
     /// Compares the `retired` content, each with its last backup, with a listing of the store.
-    pub fn note_listing(
+    pub(crate) fn note_listing(
         &mut self,
         retention: &Retention,
         retired: impl Iterator<Item = (BlobId, u64)>,
@@ -190,7 +190,7 @@ impl Findings {
     }
 
     /// Records that `count` backups were dropped to free a full store.
-    pub fn note_early_expiry(&mut self, count: u64, elapsed_ms: u64) {
+    pub(crate) fn note_early_expiry(&mut self, count: u64, elapsed_ms: u64) {
         let earlier = self.recent_expiry(elapsed_ms).map_or(0, |expiry| expiry.count);
         self.early_expiry = Some(EarlyExpiry { count: earlier + count, elapsed_ms });
     }
@@ -200,7 +200,7 @@ impl Findings {
     }
 
     /// Ends the loss of a backup where a full one has begun a new chain, and bounds the number of losses.
-    pub fn tidy(&mut self, retention: &Retention) {
+    pub(crate) fn tidy(&mut self, retention: &Retention) {
         let chain_start = retention.backups.last().map_or(0, |newest| newest.chain_start);
         for (_, loss) in self.losses.range_mut(..BlobId(chain_start)) {
             loss.last = loss.last.min(chain_start - 1);
@@ -220,7 +220,7 @@ impl Findings {
 
     /// Says why the backup `newest` cannot be restored, or needs a key that is gone. Other damage to its content is damage
     /// to the live files, which has its own reports.
-    pub fn describe_newest(&self, newest: u64) -> Option<String> {
+    pub(crate) fn describe_newest(&self, newest: u64) -> Option<String> {
         let verdict = self.verdict(newest, true);
         if let Verdict::Broken { .. } = verdict {
             return Some(format!("the newest backup cannot be restored, because {}", verdict.cause()?));
@@ -234,7 +234,7 @@ impl Findings {
     }
 
     /// Describes what the earlier backups have lost.
-    pub fn describe_earlier(&self, retention: &Retention) -> Option<String> {
+    pub(crate) fn describe_earlier(&self, retention: &Retention) -> Option<String> {
         let mut ended = self.clone();
         ended.losses.retain(|_, loss| loss.last != ONGOING);
         let mut broken = retention.backups.iter().filter(|kept| ended.is_broken(kept.number));
@@ -261,7 +261,7 @@ impl Findings {
     }
 
     /// What `status` says of the backups, whose newest has the number `newest`.
-    pub fn conditions(&self, retention: &Retention, newest: u64, elapsed_ms: u64) -> Vec<Condition> {
+    pub(crate) fn conditions(&self, retention: &Retention, newest: u64, elapsed_ms: u64) -> Vec<Condition> {
         let mut conditions = Vec::new();
         if let Some(problem) = self.describe_newest(newest) {
             conditions.push(Condition::new(ConditionKind::BackupFailing, problem));

@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::volume::atomic_file::write_atomically;
 
 /// The format of a volume that has never had a snapshot, a schedule, a branch or a quota.
-pub const FORMAT_VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 /// The format of a volume that has. A build that knows only the first would change files without saving their history.
 const HISTORY_FORMAT_VERSION: u32 = 2;
 /// The format of a volume that may keep more than its newest backup. An earlier build would delete the others' content.
@@ -87,27 +87,27 @@ impl FormatGate {
     }
 
     /// Durably sets `FORMAT` and its copy to the format with history, unless that has been done.
-    pub fn allow_history(&self) -> nexus_kernel::Result<()> {
+    pub(crate) fn allow_history(&self) -> nexus_kernel::Result<()> {
         self.raise(HISTORY_FORMAT_VERSION)
     }
 
     /// Durably sets `FORMAT` and its copy to the format with earlier backups, unless that has been done.
-    pub fn allow_earlier_backups(&self) -> nexus_kernel::Result<()> {
+    pub(crate) fn allow_earlier_backups(&self) -> nexus_kernel::Result<()> {
         self.raise(BACKUPS_FORMAT_VERSION)
     }
 
     /// Durably sets `FORMAT` and its copy to the format with nested checksum files, unless that has been done.
-    pub fn allow_nested_checksums(&self) -> nexus_kernel::Result<()> {
+    pub(crate) fn allow_nested_checksums(&self) -> nexus_kernel::Result<()> {
         self.raise(NESTED_FORMAT_VERSION)
     }
 
     /// Durably sets `FORMAT` and its copy to the format with tiers of backups, unless that has been done.
-    pub fn allow_tiers(&self) -> nexus_kernel::Result<()> {
+    pub(crate) fn allow_tiers(&self) -> nexus_kernel::Result<()> {
         self.raise(NESTED_FORMAT_VERSION)
     }
 
     /// Durably records where the default store's service is, in `FORMAT` and its copy.
-    pub fn set_service(&self, endpoint: Option<String>, region: Option<String>) -> nexus_kernel::Result<()> {
+    pub(crate) fn set_service(&self, endpoint: Option<String>, region: Option<String>) -> nexus_kernel::Result<()> {
         let _version = self.version.lock();
         self.rewrite(|old| {
             let mut identity = parse_format(&self.dir, old.as_bytes())
@@ -118,7 +118,7 @@ impl FormatGate {
     }
 
     /// Whether the volume may have the format with earlier backups.
-    pub fn allows_earlier_backups(&self) -> bool {
+    pub(crate) fn allows_earlier_backups(&self) -> bool {
         *self.version.lock() >= BACKUPS_FORMAT_VERSION
             || fs::read(self.dir.join(FORMAT)).map_or(true, |text| keeps_earlier_backups(&text))
     }

@@ -126,12 +126,12 @@ impl Layout {
     }
 
     /// The cache directory of a store.
-    pub fn cache_of(&self, store: StoreId) -> PathBuf {
+    pub(crate) fn cache_of(&self, store: StoreId) -> PathBuf {
         if store == StoreId(0) { self.cache.clone() } else { self.folder.join(format!("cache.{store}")) }
     }
 
     /// The file with the claim that this directory last wrote to a store.
-    pub fn claim_of(&self, store: StoreId) -> PathBuf {
+    pub(crate) fn claim_of(&self, store: StoreId) -> PathBuf {
         if store == StoreId(0) { self.claim.clone() } else { self.folder.join(format!("store.{store}.claim")) }
     }
 }

@@ -48,11 +48,11 @@ use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::ReserveLoan;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 
+pub use format::id_text;
 #[cfg(feature = "cloud")]
 pub(crate) use format::nests_checksums;
-pub(crate) use format::{FORMAT, FormatGate, keeps_earlier_backups, parse_format};
+pub(crate) use format::{FORMAT, FormatGate, Identity, keeps_earlier_backups, parse_format};
 use format::{FORMAT_NEW, format_text};
-pub use format::{FORMAT_VERSION, Identity, id_text};
 pub use layout::Layout;
 
 use crate::config::{Drivers, ObjectStoreKind, StoreLocation};
@@ -194,7 +194,7 @@ impl DataDir {
     }
 
     /// Marks the volume's creation as complete. Everything in the directory must be durable.
-    pub fn finish(&mut self) -> Result<()> {
+    pub(super) fn finish(&mut self) -> Result<()> {
         if !self.finished {
             let what = || format!("finish the volume in {}", self.path.display());
             fs::rename(self.path.join(FORMAT_NEW), self.path.join(FORMAT)).map_err(|error| Error::io(what(), error))?;
@@ -205,7 +205,7 @@ impl DataDir {
     }
 
     /// Records this process and the volume's mount points in the lock file, where other processes can read them.
-    pub fn record_mounts(&self, mounts: &[PathBuf]) -> Result<()> {
+    pub(super) fn record_mounts(&self, mounts: &[PathBuf]) -> Result<()> {
         let mut text = format!("pid {}\n", std::process::id()).into_bytes();
         for mount in mounts {
             text.extend_from_slice(b"mount ");
@@ -253,7 +253,7 @@ impl DataDir {
     }
 
     /// The volume's id and drivers.
-    pub fn identity(&self) -> &Identity {
+    pub(super) fn identity(&self) -> &Identity {
         &self.identity
     }
 }

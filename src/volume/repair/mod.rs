@@ -27,7 +27,7 @@ use crate::error::{Error, Result};
 use crate::volume::atomic_file::write_atomically;
 
 /// The file in the data directory that records repairs.
-pub const LOG: &str = "repair.log";
+const LOG: &str = "repair.log";
 
 /// Appended, in a dry run, to a repair that must be made before the rest can be planned.
 const MORE_TO_COME: &str = "; further repairs can be planned only after that";

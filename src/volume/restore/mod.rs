@@ -25,7 +25,7 @@ use nexus_kernel::{BlobId, Clock, ObjectStore, StoreId, SystemClock, Timestamp, 
 
 pub use self::keys::{KeyRole, KeyUsage, key_usage};
 pub use self::source::list_backups;
-pub use self::versions::{FileVersion, FileVersions, list_versions};
+pub use self::versions::list_versions;
 pub use self::view::{PreparedView, prepare_view, remove_view};
 
 use self::load::{BackedUpZone, Loaded};
@@ -67,7 +67,6 @@ pub struct Restored {
 
 /// How to restore a volume.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct RestoreOptions {
     /// If the newest backup of the metadata is damaged, takes the newest intact one. If there is none, leaves out the
     /// zones that the damage affects. What was left out stays in the store for at least a week.

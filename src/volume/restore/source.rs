@@ -32,7 +32,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub fn open(config: &Config, scratch: &Path) -> Result<Source> {
+    pub(super) fn open(config: &Config, scratch: &Path) -> Result<Source> {
         let Some(location) = &config.cloud else {
             return Err(Error::setting("restore", "give the volume's store, such as s3://BUCKET/PREFIX"));
         };
@@ -59,7 +59,7 @@ impl Source {
     }
 
     /// Fails if there is no backup. `advice` is for the case that all are damaged.
-    pub fn listing(&self, advice: &str) -> Result<Listing> {
+    pub(super) fn listing(&self, advice: &str) -> Result<Listing> {
         Listing::read(&self.repository).map_err(|error| self.unreadable(error, advice))?.ok_or_else(|| {
             let key = match self.location.coding.key {
                 Some(_) => " that this key opens: the last key in the key source must be its own",
@@ -69,11 +69,11 @@ impl Source {
         })
     }
 
-    pub fn refused(&self, why: CodedError) -> Error {
+    pub(super) fn refused(&self, why: CodedError) -> Error {
         refused(&self.location, why)
     }
 
-    pub fn failed(&self, error: nexus_kernel::Error) -> Error {
+    pub(super) fn failed(&self, error: nexus_kernel::Error) -> Error {
         match error {
             // Not `Error::Damaged`, which would suggest running fsck on a volume that does not exist yet.
             nexus_kernel::Error::Corrupt(problem) => self.refused(CodedError::new(ErrorCode::Damaged, problem)),
@@ -82,7 +82,7 @@ impl Source {
     }
 
     /// Wraps the error of reading a backup, with `advice` if that is damaged.
-    pub fn unreadable(&self, error: nexus_kernel::Error, advice: &str) -> Error {
+    pub(super) fn unreadable(&self, error: nexus_kernel::Error, advice: &str) -> Error {
         let problem = match &error {
             _ if advice.is_empty() || !is_damage(&error) => return self.failed(error),
             nexus_kernel::Error::Corrupt(problem) => problem,

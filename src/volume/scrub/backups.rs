@@ -30,7 +30,7 @@ struct Progress {
 }
 
 impl BackupCycle {
-    pub fn run(&self, stop: &Stop) {
+    pub(super) fn run(&self, stop: &Stop) {
         let mut progress = self.load().unwrap_or_else(|| self.save(0));
         let mut pause = TICK;
         while stop.sleep(pause) {

@@ -21,15 +21,15 @@ const MIN_STEP_BYTES: u64 = 64 << 10;
 /// How much progress a crash can lose.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause after a failure, such as an unreachable store.
-pub const RETRY_DELAY: Duration = Duration::from_secs(600);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Downloads cost money, so the rate is divided by this for remote stores.
-pub const REMOTE_RATE_DIVISOR: u64 = 64;
+pub(super) const REMOTE_RATE_DIVISOR: u64 = 64;
 /// The interval is multiplied by this for remote stores.
-pub const REMOTE_INTERVAL_FACTOR: u32 = 4;
+pub(super) const REMOTE_INTERVAL_FACTOR: u32 = 4;
 
 /// Where content is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Place {
+pub(crate) enum Place {
     Local,
     Remote,
 }
@@ -45,7 +45,7 @@ enum Progress {
 }
 
 /// The passes over the content in one place.
-pub struct Cycle {
+pub(crate) struct Cycle {
     place: Place,
     path: PathBuf,
     progress: Progress,
@@ -75,7 +75,7 @@ impl fmt::Display for Place {
 
 impl Cycle {
     /// Loads the progress from the data directory `dir`. Without a readable one, it starts over.
-    pub fn load(place: Place, dir: &Path, now_s: u64) -> Cycle {
+    pub(super) fn load(place: Place, dir: &Path, now_s: u64) -> Cycle {
         let path = dir.join(format!("scrub.{place}"));
         let stored = std::fs::read_to_string(&path).ok().and_then(|text| parse(&text));
         let progress = stored.unwrap_or(Progress::Never { opened_s: now_s });
@@ -91,7 +91,12 @@ impl Cycle {
     }
 
     /// Takes a step if one is due. During a pass, returns the time until the next.
-    pub fn advance(&mut self, holders: &[&dyn Scrubbable], policy: &VerifyPolicy, now_s: u64) -> Option<Duration> {
+    pub(super) fn advance(
+        &mut self,
+        holders: &[&dyn Scrubbable],
+        policy: &VerifyPolicy,
+        now_s: u64,
+    ) -> Option<Duration> {
         let rate = self.rate(policy)?;
         if !self.is_pass_due(policy, now_s) {
             return None;
@@ -112,7 +117,7 @@ impl Cycle {
     }
 
     /// Saves the progress if it has changed.
-    pub fn save(&mut self) {
+    pub(super) fn save(&mut self) {
         let text = match self.progress {
             _ if self.progress == self.saved => return,
             Progress::Never { .. } => return,

@@ -11,7 +11,7 @@ use crate::volume::engine::Engine;
 const REWRITE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Repairs every object that is known to be damaged or missing, as far as the cache has it.
-pub fn repair_all(engine: &Engine) {
+pub(crate) fn repair_all(engine: &Engine) {
     let mut blobs = engine.integrity().damaged_blobs();
     blobs.extend(engine.content.missing());
     for blob in blobs {
@@ -20,7 +20,7 @@ pub fn repair_all(engine: &Engine) {
 }
 
 /// Repairs all of an object, or else the ranges that files need. If that fails, `status` goes on reporting the damage.
-pub fn repair(engine: &Engine, blob: BlobId) {
+pub(super) fn repair(engine: &Engine, blob: BlobId) {
     if let Err(error) = store_again(engine, blob) {
         tracing::debug!("cannot repair blob {:016x} from the cache: {error}", blob.0);
     }

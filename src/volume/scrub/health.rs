@@ -32,7 +32,7 @@ struct Damage {
 }
 
 /// Reports the known damage that a file, snapshot or branch is affected by.
-pub fn conditions(engine: &Engine, zones: &ZoneManager) -> Vec<Condition> {
+pub(crate) fn conditions(engine: &Engine, zones: &ZoneManager) -> Vec<Condition> {
     let integrity = engine.integrity();
     let mut missing = Damage::default();
     for blob in engine.content.missing() {

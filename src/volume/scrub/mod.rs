@@ -34,7 +34,6 @@ const MAX_FRUITLESS_LOOKUPS: usize = 16;
 
 /// Which content the background scrub verifies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub enum ScrubScope {
     /// All of it. Content in remote stores is downloaded at a 64th of the rate, and a quarter as often.
     #[default]
@@ -47,7 +46,6 @@ pub enum ScrubScope {
 
 /// How a volume verifies its content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct VerifyPolicy {
     /// Whether reads of local files outside replicated zones are verified too.
     pub verify_reads: bool,
@@ -98,20 +96,20 @@ struct RepairSchedule {
 }
 
 impl Scrubber {
-    pub fn new(engine: Arc<Engine>, zones: Arc<ZoneManager>) -> Scrubber {
+    pub(super) fn new(engine: Arc<Engine>, zones: Arc<ZoneManager>) -> Scrubber {
         let shared = Arc::new(Shared { engine, zones, policy: Arc::default(), backups: OnceLock::new() });
         Scrubber { thread: Mutex::new(None), backups_thread: Mutex::new(None), shared }
     }
 
     /// Starts the background threads.
-    pub fn start(&self, backups: Option<Arc<Backups>>) -> Result<()> {
+    pub(super) fn start(&self, backups: Option<Arc<Backups>>) -> Result<()> {
         let shared = self.shared.clone();
         *self.thread.lock() = Some(Worker::spawn("nexus-scrub", move |stop| shared.run(stop))?);
         self.start_on_backups(backups)
     }
 
     /// Starts the thread that verifies the backups.
-    pub fn start_on_backups(&self, backups: Option<Arc<Backups>>) -> Result<()> {
+    pub(super) fn start_on_backups(&self, backups: Option<Arc<Backups>>) -> Result<()> {
         if let Some(backups) = backups {
             self.shared.backups.get_or_init(|| backups.clone());
             let Shared { engine, policy, .. } = &*self.shared;
@@ -123,23 +121,23 @@ impl Scrubber {
     }
 
     /// Stops the background threads and waits for them.
-    pub fn stop(&self) {
+    pub(super) fn stop(&self) {
         self.backups_thread.lock().take();
         let thread = self.thread.lock().take();
         drop(thread);
     }
 
-    pub fn policy(&self) -> VerifyPolicy {
+    pub(super) fn policy(&self) -> VerifyPolicy {
         *self.shared.policy.lock()
     }
 
-    pub fn set_policy(&self, policy: VerifyPolicy) {
+    pub(super) fn set_policy(&self, policy: VerifyPolicy) {
         *self.shared.policy.lock() = policy;
         self.shared.engine.content.set_verify_reads(policy.verify_reads);
     }
 
     /// Verifies the next batch of blobs with ids above `after`, as fast as possible.
-    pub fn step(&self, after: BlobId, backups: Option<Arc<Backups>>) -> Result<Scrubbed> {
+    pub(super) fn step(&self, after: BlobId, backups: Option<Arc<Backups>>) -> Result<Scrubbed> {
         let mut scrubbed = scrub_step(
             &[
                 &self.shared.engine.integrity(),

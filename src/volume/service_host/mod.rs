@@ -46,7 +46,7 @@ pub(super) struct VolumeHost {
 
 impl VolumeHost {
     /// Builds the services. With `resume`, it loads those that were loaded when the volume was last open.
-    pub fn start(
+    pub(super) fn start(
         (engine, snapshots, stores): (Arc<Engine>, Arc<SnapshotManager>, Arc<ServiceStores>),
         zones: Weak<ZoneManager>,
         registry: Arc<ServiceRegistry>,

@@ -155,12 +155,12 @@ impl StoreList {
     }
 
     /// The stores, in the order in which they were added.
-    pub fn stores(&self) -> &[NamedStore] {
+    pub(crate) fn stores(&self) -> &[NamedStore] {
         &self.stores
     }
 
     /// Looks up a store's id.
-    pub fn id(&self, name: &str) -> Option<StoreId> {
+    pub(crate) fn id(&self, name: &str) -> Option<StoreId> {
         if name == DEFAULT_STORE {
             return Some(StoreId(0));
         }
@@ -184,7 +184,7 @@ impl StoreList {
     }
 
     /// Looks up a store's name.
-    pub fn name(&self, id: StoreId) -> Option<&str> {
+    pub(crate) fn name(&self, id: StoreId) -> Option<&str> {
         if id == StoreId(0) {
             return Some(DEFAULT_STORE);
         }
@@ -194,17 +194,6 @@ impl StoreList {
     /// The limits of the default store.
     pub fn default_limits(&self) -> StoreLimits {
         self.default
-    }
-
-    /// Validates a new store and assigns its id, without adding it. The error is a message for the user.
-    pub fn propose(
-        &self,
-        name: &str,
-        place: StoreLocation,
-        fsync: FsyncLevel,
-        limits: StoreLimits,
-    ) -> std::result::Result<NamedStore, String> {
-        self.new_store(name, place, fsync, limits).map_err(|error| error.to_string())
     }
 
     /// Does what [`StoreList::propose`] does, and keeps the code of the error.
@@ -232,7 +221,7 @@ impl StoreList {
     }
 
     /// Adds a store, durably.
-    pub fn add(&mut self, store: NamedStore) -> Result<()> {
+    pub(crate) fn add(&mut self, store: NamedStore) -> Result<()> {
         let mut next = self.clone();
         next.last_id = next.last_id.max(store.id.0);
         next.stores.push(store);
@@ -242,7 +231,7 @@ impl StoreList {
     }
 
     /// Removes a store, durably. Its id is never reused.
-    pub fn remove(&mut self, id: StoreId) -> Result<()> {
+    pub(crate) fn remove(&mut self, id: StoreId) -> Result<()> {
         let mut next = self.clone();
         next.stores.retain(|store| store.id != id);
         next.save()?;
@@ -251,7 +240,7 @@ impl StoreList {
     }
 
     /// Records a store's limits, durably. Does nothing for an unknown store.
-    pub fn set_limits(&mut self, id: StoreId, limits: StoreLimits) -> Result<()> {
+    pub(crate) fn set_limits(&mut self, id: StoreId, limits: StoreLimits) -> Result<()> {
         let mut next = self.clone();
         match next.stores.iter_mut().find(|store| store.id == id) {
             Some(store) => store.limits = limits,
@@ -388,9 +377,9 @@ mod tests {
         let mut list = StoreList::load(dir.path()).unwrap();
         assert!(list.stores().is_empty());
         assert_eq!(list.id(DEFAULT_STORE), Some(StoreId(0)));
-        let far = list.propose("far", place("s3://b/p/q"), FsyncLevel::Local, LIMITS).unwrap();
+        let far = list.new_store("far", place("s3://b/p/q"), FsyncLevel::Local, LIMITS).unwrap();
         list.add(far).unwrap();
-        let other = list.propose("other", place("gs://b"), FsyncLevel::Store, StoreLimits::default()).unwrap();
+        let other = list.new_store("other", place("gs://b"), FsyncLevel::Store, StoreLimits::default()).unwrap();
         assert_eq!(other.id, StoreId(2));
         list.add(other).unwrap();
         list.set_limits(StoreId(2), LIMITS).unwrap();
@@ -401,7 +390,7 @@ mod tests {
         list.remove(StoreId(2)).unwrap();
         let mut again = StoreList::load(dir.path()).unwrap();
         assert_eq!(again, list);
-        let third = again.propose("other", place("gs://b"), FsyncLevel::Store, StoreLimits::default()).unwrap();
+        let third = again.new_store("other", place("gs://b"), FsyncLevel::Store, StoreLimits::default()).unwrap();
         assert_eq!(third.id, StoreId(3));
         again.add(third).unwrap();
         assert_eq!(again.name(StoreId(3)), Some("other"));
@@ -413,17 +402,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut list = StoreList::load(dir.path()).unwrap();
         for bad in ["", "default", "a b", "a/b", &"x".repeat(65)] {
-            assert!(list.propose(bad, place("s3://b"), FsyncLevel::Store, LIMITS).is_err(), "{bad}");
+            assert!(list.new_store(bad, place("s3://b"), FsyncLevel::Store, LIMITS).is_err(), "{bad}");
         }
-        let far = list.propose("far", place("s3://b"), FsyncLevel::Store, StoreLimits::default()).unwrap();
+        let far = list.new_store("far", place("s3://b"), FsyncLevel::Store, StoreLimits::default()).unwrap();
         list.add(far).unwrap();
-        assert!(list.propose("far", place("s3://c"), FsyncLevel::Store, LIMITS).is_err());
+        assert!(list.new_store("far", place("s3://c"), FsyncLevel::Store, LIMITS).is_err());
         for (url, message) in [("s3://b", "is store far already"), ("s3://b/in/it", "must not contain each other")] {
-            let refused = list.propose("near", place(url), FsyncLevel::Store, LIMITS).unwrap_err();
+            let refused = list.new_store("near", place(url), FsyncLevel::Store, LIMITS).unwrap_err().to_string();
             assert!(refused.contains(message), "{refused}");
         }
         let elsewhere = StoreLocation { endpoint: Some("http://other:9000".to_owned()), ..place("s3://b") };
-        assert!(list.propose("near", elsewhere, FsyncLevel::Store, LIMITS).is_ok());
+        assert!(list.new_store("near", elsewhere, FsyncLevel::Store, LIMITS).is_ok());
     }
 
     #[test]

@@ -9,7 +9,8 @@ mod path;
 pub(crate) mod staging;
 pub(super) mod unclaimed;
 
-pub use list::{DEFAULT_STORE, NamedStore, StoreList};
+pub(crate) use list::NamedStore;
+pub use list::{DEFAULT_STORE, StoreList};
 pub(super) use opener::StoreOpener;
 pub use path::resolve_symlinks;
 

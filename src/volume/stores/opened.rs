@@ -6,11 +6,10 @@ use nexus_kernel::ObjectStore;
 
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::volume::backup::remote::UncachedStore;
 
 /// The mode in which a store is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Access {
+pub(crate) enum Access {
     /// Read-only: the store is neither claimed nor cached.
     Look,
     /// Read-write: the store is claimed.
@@ -21,18 +20,15 @@ pub enum Access {
 }
 
 /// An open store.
-pub struct OpenedStore {
+pub(crate) struct OpenedStore {
     /// The store, behind its cache.
     pub objects: Arc<dyn ObjectStore>,
-    /// The store without its cache.
-    #[cfg_attr(not(feature = "cloud"), expect(dead_code, reason = "only programs read it, through `nexus::cloud`"))]
-    pub below: UncachedStore,
     /// A warning for the user if the store is unreachable.
     pub away: Option<String>,
 }
 
 /// Rejects an encryption key for a volume whose content stays in the data directory, which is never encrypted.
-pub fn check_local(config: &Config) -> Result<()> {
+pub(super) fn check_local(config: &Config) -> Result<()> {
     let Some(source) = &config.store_key else { return Ok(()) };
     Err(Error::Setting {
         place: "store_key".to_owned(),

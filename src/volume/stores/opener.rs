@@ -33,7 +33,7 @@ pub(in crate::volume) struct StoreOpener {
 impl StoreOpener {
     /// Loads the store list. Transfers of all stores share `memory_bytes` of buffers. Stores are claimed only if
     /// `is_writable`.
-    pub fn new(dir: &DataDir, config: &Config, memory_bytes: u64, is_writable: bool) -> Result<StoreOpener> {
+    pub(crate) fn new(dir: &DataDir, config: &Config, memory_bytes: u64, is_writable: bool) -> Result<StoreOpener> {
         if dir.identity().drivers.object_store != ObjectStoreKind::Cloud {
             check_local(config)?;
         }
@@ -43,7 +43,7 @@ impl StoreOpener {
     }
 
     /// Opens the default store.
-    pub fn open_default(
+    pub(crate) fn open_default(
         &mut self,
         dir: &DataDir,
         config: &Config,
@@ -71,7 +71,7 @@ impl StoreOpener {
     }
 
     /// Opens the added stores and registers them with the content store.
-    pub fn mount_added(&mut self, dir: &DataDir, config: &Config, content: &SegmentStore) -> Result<()> {
+    pub(crate) fn mount_added(&mut self, dir: &DataDir, config: &Config, content: &SegmentStore) -> Result<()> {
         let of_backups = backup_store(dir.path())?;
         let unclaimed = unclaimed::read(dir.path()).map_err(|error| failed(dir, "open the stores", error))?;
         let redirect = |from| content.redirect(from, of_backups).map_err(|error| failed(dir, "mount a store", error));

@@ -14,15 +14,15 @@ use nexus_zone::or_tiny;
 use super::StoreList;
 
 /// The id that an added store would get last.
-pub const ID: StoreId = StoreId::MAX;
+pub(crate) const ID: StoreId = StoreId::MAX;
 
 /// Its directory in the data directory `dir`, which exists once it has been used.
-pub fn path(dir: &Path) -> PathBuf {
+pub(crate) fn path(dir: &Path) -> PathBuf {
     dir.join("staging")
 }
 
 /// Mounts it, unless the volume has given its id to another store.
-pub fn mount(dir: &Path, disk: Arc<dyn Disk>, content: &SegmentStore) -> Result<Option<StoreId>> {
+pub(crate) fn mount(dir: &Path, disk: Arc<dyn Disk>, content: &SegmentStore) -> Result<Option<StoreId>> {
     if StoreList::load(dir).map_err(|error| Error::Io(error.to_string()))?.name(ID).is_some() {
         return Ok(None);
     }

@@ -24,7 +24,7 @@ pub enum ZoneReport {}
 pub(super) struct ZoneStartup(Arc<SegmentStore>);
 
 impl ZoneStartup {
-    pub fn new(
+    pub(crate) fn new(
         _: &DataDir,
         _: &Config,
         _: &Arc<Wal>,
@@ -35,21 +35,21 @@ impl ZoneStartup {
         ZoneStartup(content.clone())
     }
 
-    pub fn open_zones(&mut self, _: bool) -> Result<()> {
+    pub(crate) fn open_zones(&mut self, _: bool) -> Result<()> {
         Ok(())
     }
 
-    pub fn zone_set(&self, root: Arc<dyn Zone>) -> ZoneSet {
+    pub(crate) fn zone_set(&self, root: Arc<dyn Zone>) -> ZoneSet {
         ZoneSet::new(vec![root])
     }
 
-    pub fn content(&self) -> Arc<dyn ContentStore> {
+    pub(crate) fn content(&self) -> Arc<dyn ContentStore> {
         self.0.clone()
     }
 
-    pub fn connect(&self, _: &Arc<NexusFs>) {}
+    pub(crate) fn connect(&self, _: &Arc<NexusFs>) {}
 
-    pub fn finish(self, _: Arc<Engine>, _: Arc<Catalog>) -> Result<ZoneManager> {
+    pub(crate) fn finish(self, _: Arc<Engine>, _: Arc<Catalog>) -> Result<ZoneManager> {
         Ok(ZoneManager)
     }
 }
@@ -57,72 +57,72 @@ impl ZoneStartup {
 pub(super) struct ZoneManager;
 
 impl ZoneManager {
-    pub fn health(&self) -> (Vec<ZoneReport>, Vec<Condition>) {
+    pub(crate) fn health(&self) -> (Vec<ZoneReport>, Vec<Condition>) {
         Default::default()
     }
 
-    pub fn check(&self, _: &mut Checker) -> Result<()> {
+    pub(crate) fn check(&self, _: &mut Checker) -> Result<()> {
         Ok(())
     }
 
-    pub fn replicas(&self, _: ZoneIndex) -> impl OthersContent {
+    pub(crate) fn replicas(&self, _: ZoneIndex) -> impl OthersContent {
         NoReplicas
     }
 
-    pub fn free_dead_replicas(&self) -> Result<u64> {
+    pub(crate) fn free_dead_replicas(&self) -> Result<u64> {
         Ok(0)
     }
 
-    pub fn replica_integrity(&self) -> NoReplicas {
+    pub(crate) fn replica_integrity(&self) -> NoReplicas {
         NoReplicas
     }
 
-    pub fn stored_objects(&self) -> &dyn Scrubbable {
+    pub(crate) fn stored_objects(&self) -> &dyn Scrubbable {
         &NoReplicas
     }
 
-    pub fn objects_to_scrub(&self) -> NoReplicas {
+    pub(crate) fn objects_to_scrub(&self) -> NoReplicas {
         NoReplicas
     }
 
-    pub fn flush_stores(&self) -> Result<()> {
+    pub(crate) fn flush_stores(&self) -> Result<()> {
         Ok(())
     }
 
-    pub fn finish_backups(&self) -> Result<()> {
+    pub(crate) fn finish_backups(&self) -> Result<()> {
         Ok(())
     }
 
-    pub fn scrub_backups(&self) -> Result<Vec<String>> {
+    pub(crate) fn scrub_backups(&self) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 
-    pub fn flush_files(&self, _: ZoneIndex, _: &[nexus_kernel::Ino], _: bool) -> Result<u64> {
+    pub(crate) fn flush_files(&self, _: ZoneIndex, _: &[nexus_kernel::Ino], _: bool) -> Result<u64> {
         Ok(0)
     }
 
-    pub fn collect_stores(&self) -> Result<u64> {
+    pub(crate) fn collect_stores(&self) -> Result<u64> {
         Ok(0)
     }
 
-    pub fn evict_objects(&self, _: ZoneIndex, _: &std::collections::BTreeSet<BlobId>) -> Result<u64> {
+    pub(crate) fn evict_objects(&self, _: ZoneIndex, _: &std::collections::BTreeSet<BlobId>) -> Result<u64> {
         Ok(0)
     }
 
-    pub fn cache_limit(&self) -> Option<u64> {
+    pub(crate) fn cache_limit(&self) -> Option<u64> {
         None
     }
 
-    pub fn repair_content(&self) -> bool {
+    pub(crate) fn repair_content(&self) -> bool {
         true
     }
 
-    pub fn pinned_blobs(&self, _: ZoneIndex) -> Result<std::collections::BTreeSet<BlobId>> {
+    pub(crate) fn pinned_blobs(&self, _: ZoneIndex) -> Result<std::collections::BTreeSet<BlobId>> {
         Ok(Default::default())
     }
 
     #[cfg(feature = "services")]
-    pub fn open_elsewhere(
+    pub(crate) fn open_elsewhere(
         &self,
         _: ZoneIndex,
         _: &[nexus_kernel::Ino],
@@ -130,19 +130,19 @@ impl ZoneManager {
         Default::default()
     }
 
-    pub fn backups(&self) -> Option<Weak<dyn SharedZones>> {
+    pub(crate) fn backups(&self) -> Option<Weak<dyn SharedZones>> {
         None
     }
 
-    pub fn start(&self) -> Result<()> {
+    pub(crate) fn start(&self) -> Result<()> {
         Ok(())
     }
 
-    pub fn stop(&self) {}
+    pub(crate) fn stop(&self) {}
 
-    pub fn begin_closing(&self) {}
+    pub(crate) fn begin_closing(&self) {}
 
-    pub fn close(&self) -> Result<()> {
+    pub(crate) fn close(&self) -> Result<()> {
         Ok(())
     }
 }
@@ -150,11 +150,11 @@ impl ZoneManager {
 pub(super) struct NoReplicas;
 
 impl NoReplicas {
-    pub fn damage_events(&self) -> u64 {
+    pub(crate) fn damage_events(&self) -> u64 {
         0
     }
 
-    pub fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<String> {
         None
     }
 }

@@ -24,7 +24,7 @@ pub trait Watcher: Send + Sync {
 
 /// The receivers of zone events. They are set one by one, because zones open before the file system exists.
 #[derive(Default)]
-pub struct ZoneEvents {
+pub(crate) struct ZoneEvents {
     watcher: RwLock<Option<Arc<dyn Watcher>>>,
     fs: OnceLock<Weak<NexusFs>>,
     adopter: RwLock<Option<Adopter>>,
@@ -123,7 +123,7 @@ impl Listener for ZoneListener {
 }
 
 /// Adapts [`ZoneEvents`] to the node's [`Listeners`] trait.
-pub struct ZoneListeners(pub Arc<ZoneEvents>);
+pub(crate) struct ZoneListeners(pub Arc<ZoneEvents>);
 
 impl Listeners for ZoneListeners {
     fn release_free_memory(&self) {
@@ -210,7 +210,7 @@ impl ZoneEvents {
     }
 
     /// Sets the file system that receives events and is asked for open files.
-    pub fn set_fs(&self, fs: &Arc<NexusFs>) {
+    pub(super) fn set_fs(&self, fs: &Arc<NexusFs>) {
         let _ = self.fs.set(Arc::downgrade(fs));
     }
 }

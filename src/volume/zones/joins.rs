@@ -20,7 +20,7 @@ pub(super) struct JoinGuard<'a> {
 
 impl Joins {
     /// Waits until no other join of `zone` is running.
-    pub fn begin(&self, zone: ZoneId) -> JoinGuard<'_> {
+    pub(super) fn begin(&self, zone: ZoneId) -> JoinGuard<'_> {
         let mut running = self.running.lock();
         while !running.insert(zone) {
             self.ended.wait(&mut running);

@@ -26,7 +26,7 @@ type OpenMetastores = HashMap<(ZoneIndex, u64), Weak<dyn Metastore>>;
 
 /// The metastores of zones, as files named `zone-<index>-<generation>.redb`. Installing a Raft snapshot creates a new
 /// generation, and `zone-<index>.current` names the current one.
-pub struct RedbZones {
+pub(crate) struct RedbZones {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     cache_bytes: usize,
@@ -36,7 +36,7 @@ pub struct RedbZones {
 
 impl RedbZones {
     /// Keeps the metastores in `dir`, the first with a page cache of `cache_bytes`.
-    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, cache_bytes: u64) -> RedbZones {
+    pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf, cache_bytes: u64) -> RedbZones {
         let cache_bytes = usize::try_from(cache_bytes).unwrap_or(usize::MAX);
         RedbZones { disk, dir, cache_bytes, open: Arc::default(), reserve: Arc::default() }
     }

@@ -18,20 +18,20 @@ pub(super) struct MountPoints<'a> {
 
 impl MountPoints<'_> {
     /// Turns the empty directory `dir` into a mount point.
-    pub fn add(&self, dir: FileId, target: &MountTarget) -> Result<()> {
+    pub(super) fn add(&self, dir: FileId, target: &MountTarget) -> Result<()> {
         let fs = &self.engine.fs;
         let mounted = fs.parent_and_name(dir).and_then(|(parent, name)| fs.mount_zone(parent, &name, target));
         mounted.map_err(|error| self.engine.error("mount a zone in", error))
     }
 
     /// Turns a mount point back into a directory.
-    pub fn remove(&self, dir: FileId) -> nexus_kernel::Result<()> {
+    pub(super) fn remove(&self, dir: FileId) -> nexus_kernel::Result<()> {
         let (parent, name) = self.engine.fs.parent_and_name(dir)?;
         self.engine.fs.unmount_zone(parent, &name).map(drop)
     }
 
     /// Removes the mount points of `zone` from every zone that accepts the change.
-    pub fn remove_all(&self, zone: ZoneId) -> Result<()> {
+    pub(super) fn remove_all(&self, zone: ZoneId) -> Result<()> {
         for (index, _) in self.engine.fs.router().zones() {
             for (dir, target) in self.list(index)?.iter().filter(|(_, target)| target.zone == zone.0) {
                 if let Err(error) = self.remove(*dir) {
@@ -43,7 +43,7 @@ impl MountPoints<'_> {
     }
 
     /// Whether `zone` is mounted at `dir`. Fails if another zone is.
-    pub fn is_at(&self, zone: ZoneId, dir: FileId) -> Result<bool> {
+    pub(super) fn is_at(&self, zone: ZoneId, dir: FileId) -> Result<bool> {
         match self.engine.fs.mounted_at(dir).map_err(|error| self.engine.error("mount a zone in", error))? {
             None => Ok(false),
             Some(target) if target.zone == zone.0 => Ok(true),
@@ -56,7 +56,7 @@ impl MountPoints<'_> {
     }
 
     /// Whether `zone` is mounted anywhere.
-    pub fn is_anywhere(&self, zone: ZoneId) -> Result<bool> {
+    pub(super) fn is_anywhere(&self, zone: ZoneId) -> Result<bool> {
         for (index, _) in self.engine.fs.router().zones() {
             if self.list(index)?.iter().any(|(_, target)| target.zone == zone.0) {
                 return Ok(true);
@@ -66,7 +66,7 @@ impl MountPoints<'_> {
     }
 
     /// Fails if mounting `zone` in `parent` would put the zone inside itself, as far as this node can see.
-    pub fn check_no_cycle(&self, node: Option<&ZoneNode>, zone: ZoneId, parent: ZoneIndex) -> Result<()> {
+    pub(super) fn check_no_cycle(&self, node: Option<&ZoneNode>, zone: ZoneId, parent: ZoneIndex) -> Result<()> {
         let Some(node) = node else { return Ok(()) };
         let (mut pending, mut seen) = (vec![zone], BTreeSet::new());
         while let Some(next) = pending.pop() {
@@ -93,7 +93,7 @@ impl MountPoints<'_> {
     }
 
     /// The mount points in one zone.
-    pub fn list(&self, zone: ZoneIndex) -> Result<Vec<(FileId, MountTarget)>> {
+    pub(crate) fn list(&self, zone: ZoneIndex) -> Result<Vec<(FileId, MountTarget)>> {
         let mounts = self.engine.fs.zone_mounts(zone).map_err(|error| self.engine.error("list the zones of", error))?;
         Ok(mounts.into_iter().map(|mount| (mount.node, mount.target)).collect())
     }

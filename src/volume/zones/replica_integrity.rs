@@ -21,12 +21,12 @@ pub(in crate::volume) struct ReplicaIntegrity<'a> {
 
 impl ReplicaIntegrity<'_> {
     /// A counter that grows whenever damage is found or repaired.
-    pub fn damage_events(&self) -> u64 {
+    pub(crate) fn damage_events(&self) -> u64 {
         self.zones.deps.shared.replica_store().map_or(0, |store| store.damage_events())
     }
 
     /// Describes the damage that has not been repaired yet.
-    pub fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<String> {
         let mut bytes = 0;
         for joined in self.zones.joined() {
             match self.damaged(&joined) {

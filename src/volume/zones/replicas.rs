@@ -21,7 +21,7 @@ pub(super) struct Replicas<'a> {
 }
 
 impl<'a> Replicas<'a> {
-    pub fn new(content: &'a SharedContent, zone: ZoneIndex) -> Self {
+    pub(crate) fn new(content: &'a SharedContent, zone: ZoneIndex) -> Self {
         Replicas { content, zone, ranges: HashMap::new() }
     }
 }
@@ -49,7 +49,7 @@ pub(super) struct CachedContent<'a> {
 
 impl CachedContent<'_> {
     /// Evicts the objects among `blobs`, and the replicas that former pins have left of them. Returns the bytes freed.
-    pub fn evict(&self, blobs: &BTreeSet<BlobId>) -> Result<u64> {
+    pub(super) fn evict(&self, blobs: &BTreeSet<BlobId>) -> Result<u64> {
         let mut bytes = 0;
         for object in blobs.iter().filter(|blob| blob.is_zone_object()) {
             bytes += self.stores.resources.cache()?.evict(*object);

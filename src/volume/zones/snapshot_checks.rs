@@ -27,7 +27,7 @@ pub(super) struct SnapshotChecks<'a> {
 
 impl SnapshotChecks<'_> {
     /// Fails if `dir` is in a snapshot or branch, where there can be no zone.
-    pub fn check_live(&self, dir: FileId) -> Result<()> {
+    pub(super) fn check_live(&self, dir: FileId) -> Result<()> {
         if self.catalog.engine.fs.router().is_view(dir.zone()) {
             let problem = error!(InvalidState, "it is in a branch or snapshot, which cannot contain a zone")
                 .hint("give a directory of the volume");
@@ -38,7 +38,7 @@ impl SnapshotChecks<'_> {
 
     /// Fails if `dir` or a directory below it has a schedule, branches, or a run that may be in progress. A new zone starts
     /// without history: snapshots stay in the enclosing one, where they can still be read.
-    pub fn check_shareable(&self, dir: FileId, outer: Option<&JoinedZone>) -> Result<()> {
+    pub(super) fn check_shareable(&self, dir: FileId, outer: Option<&JoinedZone>) -> Result<()> {
         let (catalog, failed) = (self.catalog, |error| self.catalog.error("list the directory's snapshots", error));
         let timeline = catalog.timeline_of(dir)?;
         timeline.catch_up();
@@ -88,7 +88,7 @@ impl SnapshotChecks<'_> {
     }
 
     /// Fails if this node has branches of a zone. They would be unreadable without it.
-    pub fn check_no_branches(&self, joined: &JoinedZone) -> Result<()> {
+    pub(super) fn check_no_branches(&self, joined: &JoinedZone) -> Result<()> {
         let found: Vec<_> = self.branches_of(joined)?.iter().map(describe).collect();
         if found.is_empty() {
             return Ok(());
@@ -99,7 +99,7 @@ impl SnapshotChecks<'_> {
     }
 
     /// Fails if a branch of a zone is in use. Reopening the zone closes its branches.
-    pub fn check_no_branch_in_use(&self, joined: &JoinedZone) -> Result<()> {
+    pub(super) fn check_no_branch_in_use(&self, joined: &JoinedZone) -> Result<()> {
         let mut found = self.branches_of(joined)?;
         found.retain(|record| self.catalog.users.lock().contains_key(&record.id));
         if found.is_empty() {

@@ -52,7 +52,7 @@ pub(super) struct NodeDeps {
 
 impl NodeDeps {
     /// Starts a node. Its zones are not opened yet.
-    pub fn start_node(&self) -> Result<Arc<ZoneNode>> {
+    pub(super) fn start_node(&self) -> Result<Arc<ZoneNode>> {
         let memory = self.zone_memory_bytes;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let tiny_group =
@@ -99,7 +99,7 @@ pub(in crate::volume) struct ZoneStartup {
 }
 
 impl ZoneStartup {
-    pub fn new(
+    pub(crate) fn new(
         dir: &DataDir,
         config: &Config,
         wal: &Arc<Wal>,
@@ -137,7 +137,7 @@ impl ZoneStartup {
 
     /// Starts the node and opens its zones, if the volume has any. With `resumes`, they keep this node's locks and
     /// unlinked files.
-    pub fn open_zones(&mut self, resumes: bool) -> Result<()> {
+    pub(crate) fn open_zones(&mut self, resumes: bool) -> Result<()> {
         self.deps.events.resumes.store(resumes, Ordering::Release);
         if has_zones(&self.deps.path) {
             let node = self.deps.start_node()?;
@@ -150,7 +150,7 @@ impl ZoneStartup {
 
     /// The zones that keep content alive. A zone that failed to open holds all content, since its references are
     /// unknown.
-    pub fn zone_set(&self, root: Arc<dyn Zone>) -> ZoneSet {
+    pub(crate) fn zone_set(&self, root: Arc<dyn Zone>) -> ZoneSet {
         let joined = self.joined.iter().map(|joined| joined.zone().clone() as Arc<dyn Zone>);
         let zones = ZoneSet::new(std::iter::once(root).chain(joined).collect());
         for zone in &self.failed {
@@ -163,18 +163,18 @@ impl ZoneStartup {
     }
 
     /// The content store for the file system: this node's content and that of other members.
-    pub fn content(&self) -> Arc<dyn ContentStore> {
+    pub(crate) fn content(&self) -> Arc<dyn ContentStore> {
         self.deps.shared.clone()
     }
 
     /// Starts delivering zone events to the file system.
-    pub fn connect(&self, fs: &Arc<NexusFs>) {
+    pub(crate) fn connect(&self, fs: &Arc<NexusFs>) {
         publish_failed(fs, &self.failed);
         self.deps.events.set_fs(fs);
     }
 
     /// Adds the open zones to the file system.
-    pub fn finish(self, engine: Arc<Engine>, catalog: Arc<Catalog>) -> Result<ZoneManager> {
+    pub(crate) fn finish(self, engine: Arc<Engine>, catalog: Arc<Catalog>) -> Result<ZoneManager> {
         let (rewriter, fs) = (engine.rewriter(), Arc::downgrade(&engine.fs));
         self.deps.events.set_adopter(Arc::new(move |index, writer| {
             let fs = fs.upgrade().ok_or(Error::Stale)?;

@@ -25,7 +25,7 @@ use crate::cluster::rpc::links::ClientLinks;
 const LEASE: Duration = Duration::from_secs(10);
 /// How long the leader waits for a renewal before it releases a session's locks. It exceeds [`LEASE`], so the holder
 /// knows that it has lost its locks before another node gets them, even with clock drift.
-pub const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a session without locks is still renewed.
@@ -40,7 +40,7 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The dependencies of a [`LockSessionManager`].
-pub struct LockSessionDeps {
+pub(crate) struct LockSessionDeps {
     /// The zone's local state machine.
     pub replica: Arc<Replica>,
     /// The zone's Raft group.
@@ -52,7 +52,7 @@ pub struct LockSessionDeps {
 }
 
 /// Manages this node's lock session in a zone and, on the leader, expires those of other members.
-pub struct LockSessionManager {
+pub(crate) struct LockSessionManager {
     /// Set once the zone is assembled.
     pub(crate) gate: std::sync::OnceLock<Arc<OutageGate>>,
     parts: LockSessionDeps,
@@ -184,7 +184,7 @@ fn first_session_number(proposal_session: u64) -> u64 {
 
 impl LockSessionManager {
     /// Creates the manager for a zone that has just been opened.
-    pub fn new(parts: LockSessionDeps) -> LockSessionManager {
+    pub(super) fn new(parts: LockSessionDeps) -> LockSessionManager {
         let number = first_session_number(parts.replica.session());
         let own = OwnSession { number, until: None, used: Instant::now() };
         LockSessionManager {
@@ -198,7 +198,7 @@ impl LockSessionManager {
     }
 
     /// Invalidates all of this node's locks, for shutdown.
-    pub fn end(&self) {
+    pub(super) fn end(&self) {
         self.ended.store(true, Ordering::Release);
         self.parts.replica.locks.notify();
     }
@@ -208,7 +208,7 @@ impl LockSessionManager {
     }
 
     /// Handles a renewal on the leader. Returns `false` if the session has ended.
-    pub async fn record_renewal(&self, session: LockSession) -> std::result::Result<bool, Refusal> {
+    pub(super) async fn record_renewal(&self, session: LockSession) -> std::result::Result<bool, Refusal> {
         let received = Instant::now();
         // Confirm leadership first: a deposed leader must not extend a lease.
         self.parts.group.read_index().await?;
@@ -379,7 +379,7 @@ impl LockSessions for LockSessionManager {
 }
 
 /// Renews and expires lock sessions until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>) {
+pub(super) async fn run(zone: Weak<JoinedZone>) {
     let (mut seen, mut sessions) = (None, BTreeSet::new());
     let mut is_unused = false;
     loop {

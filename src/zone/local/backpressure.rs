@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Tracks how much unflushed data the zone holds.
 #[derive(Default)]
-pub struct Backpressure {
+pub(crate) struct Backpressure {
     /// The size of the active memtable.
     active: AtomicU64,
     /// The size of the frozen memtable.
@@ -35,13 +35,13 @@ pub struct Backpressure {
 
 impl Backpressure {
     /// Records an appended command and the new size of the active memtable.
-    pub fn appended(&self, active: u64, payload: u64) {
+    pub(super) fn appended(&self, active: u64, payload: u64) {
         self.active.store(active, Ordering::Relaxed);
         self.logged.fetch_add(payload, Ordering::Relaxed);
     }
 
     /// Records the WAL's total of journaled data, which uses WAL space just as commands do.
-    pub fn journaled(&self, bytes: u64) {
+    pub(super) fn journaled(&self, bytes: u64) {
         let before = self.journaled.swap(bytes, Ordering::Relaxed);
         if bytes != before {
             self.logged.fetch_add(bytes.saturating_sub(before), Ordering::Relaxed);
@@ -49,13 +49,13 @@ impl Backpressure {
     }
 
     /// Records that the active memtable was frozen for a flush.
-    pub fn frozen(&self) {
+    pub(super) fn frozen(&self) {
         self.frozen.store(self.active.swap(0, Ordering::Relaxed), Ordering::Relaxed);
         self.logged.store(0, Ordering::Relaxed);
     }
 
     /// Records the end of a flush. If it found no disk space, the frozen memtable is still in memory.
-    pub fn flushed(&self, found_no_space: bool) {
+    pub(super) fn flushed(&self, found_no_space: bool) {
         self.stuck.store(found_no_space, Ordering::Relaxed);
         if !found_no_space {
             self.frozen.store(0, Ordering::Relaxed);
@@ -66,18 +66,18 @@ impl Backpressure {
     }
 
     /// Whether the last flush failed for lack of disk space.
-    pub fn is_stuck(&self) -> bool {
+    pub(super) fn is_stuck(&self) -> bool {
         self.stuck.load(Ordering::Relaxed)
     }
 
     /// Whether commands have been waiting for a flush for at least this long.
-    pub fn has_stalled_for(&self, time: Duration) -> bool {
+    pub(super) fn has_stalled_for(&self, time: Duration) -> bool {
         self.stalled_since.lock().is_some_and(|since| since.elapsed() >= time)
             && self.frozen.load(Ordering::Relaxed) > 0
     }
 
     /// Whether a flush is due.
-    pub fn wants_flush(&self, config: &ZoneConfig) -> bool {
+    pub(super) fn wants_flush(&self, config: &ZoneConfig) -> bool {
         self.active.load(Ordering::Relaxed) >= config.memtable_bytes
             || self.logged.load(Ordering::Relaxed) >= config.checkpoint_log_bytes
     }
@@ -92,7 +92,7 @@ impl Inner {
     /// Admits a command at a rate that flushing can keep up with. At three times the memtable limit, only commands that
     /// free space are admitted, and at five times none. If the metastore's disk is full, waiting would not help, so the
     /// command fails with [`Error::NoSpace`].
-    pub fn admit(&self, command: &Command) -> Result<()> {
+    pub(super) fn admit(&self, command: &Command) -> Result<()> {
         let limit = self.config.memtable_bytes;
         let hard = limit.saturating_mul(if command.frees_space() { 5 } else { 3 });
         loop {

@@ -16,7 +16,7 @@ use crate::replica::{Base, MemTable};
 
 impl Inner {
     /// Durably writes all changes so far to the metastore, and releases WAL space.
-    pub fn checkpoint(&self) -> Result<()> {
+    pub(super) fn checkpoint(&self) -> Result<()> {
         if self.config.access == Access::ReadOnly {
             return Ok(());
         }
@@ -109,7 +109,7 @@ impl Inner {
     }
 
     /// Rejects all further commands.
-    pub fn fail(&self, error: &Error) {
+    pub(super) fn fail(&self, error: &Error) {
         tracing::error!("cannot checkpoint zone {}: {error}; all further changes are rejected", self.zone);
         let mut writer = self.writer.lock();
         if matches!(*writer, Writing::Open) {
@@ -119,7 +119,7 @@ impl Inner {
 }
 
 /// Reads the LSN of the last WAL record that a metastore includes.
-pub fn read_applied(state: &dyn MetaRead) -> Result<Option<Lsn>> {
+pub(super) fn read_applied(state: &dyn MetaRead) -> Result<Option<Lsn>> {
     let value = state.get(Table::Sys, &keys::sys(APPLIED_KEY))?;
     value.map(|bytes| model::decode("applied", &bytes)).transpose()
 }

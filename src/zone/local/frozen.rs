@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The tree of a zone that is frozen, if there is one.
 #[derive(Default)]
-pub struct Freezer {
+pub(crate) struct Freezer {
     /// Whether `tree` is set, which every command reads.
     is_active: AtomicBool,
     tree: Mutex<Option<Tree>>,
@@ -38,7 +38,7 @@ struct Tree {
 
 impl Freezer {
     /// Returns whether a command has to wait. The zone calls this under the lock that orders its commands.
-    pub fn delays(&self, command: &Command) -> Result<bool> {
+    pub(super) fn delays(&self, command: &Command) -> Result<bool> {
         if !self.is_active.load(Ordering::SeqCst) {
             return Ok(false);
         }
@@ -62,7 +62,7 @@ impl Freezer {
     }
 
     /// Waits for a moment, or until the tree thaws. Fails if this thread's request has been cancelled.
-    pub fn wait(&self) -> Result<()> {
+    pub(super) fn wait(&self) -> Result<()> {
         let mut tree = self.tree.lock();
         if tree.is_some() {
             self.thawed.wait_for(&mut tree, POLL_INTERVAL);

@@ -20,7 +20,7 @@ use crate::replica::{Reader, State};
 use crate::wal::{SpaceClass, Wal};
 
 /// A local zone without its threads.
-pub struct Inner {
+pub(crate) struct Inner {
     pub zone: ZoneIndex,
     pub log: Arc<Wal>,
     pub state: State,
@@ -44,7 +44,7 @@ pub struct Inner {
 }
 
 /// Whether the zone accepts commands.
-pub enum Writing {
+pub(crate) enum Writing {
     /// It accepts them.
     Open,
     /// The zone was closed.
@@ -54,7 +54,7 @@ pub enum Writing {
 }
 
 impl Writing {
-    pub fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<()> {
         match self {
             Writing::Open => Ok(()),
             Writing::Closed => Err(Error::Unavailable("the zone is closed".into())),
@@ -106,7 +106,7 @@ enum WithoutRoom {
 }
 
 impl Inner {
-    pub fn propose(&self, command: &Command) -> Result<Outcome> {
+    pub(super) fn propose(&self, command: &Command) -> Result<Outcome> {
         for _ in 0..MAX_RETRIES {
             match self.propose_once(command, WithoutRoom::Fail) {
                 Err(Refusal::DiskFull(_)) => {}
@@ -122,13 +122,13 @@ impl Inner {
     }
 
     /// Applies a command even if there is no room for its checkpoint.
-    pub fn propose_regardless(&self, command: &Command) -> Result<Outcome> {
+    pub(super) fn propose_regardless(&self, command: &Command) -> Result<Outcome> {
         self.propose_once(command, WithoutRoom::Proceed).map_err(Refusal::into_error)
     }
 
     /// Frees the disk space that the zone holds without need. A checkpoint ends the claim on the reserve, and lets the
     /// WAL release its full segments.
-    pub fn make_room(&self) -> Result<()> {
+    pub(super) fn make_room(&self) -> Result<()> {
         let flushed = self.checkpoint();
         let trimmed = self.log.shrink();
         let _guard = self.flush_lock.lock();
@@ -138,7 +138,7 @@ impl Inner {
     }
 
     /// Lets the reserve shrink to what the memtables need now.
-    pub fn renew_claim(&self) {
+    pub(super) fn renew_claim(&self) {
         // The lock keeps a command that has just made its claim from being left out.
         let _writer = self.writer.lock();
         // The next command reports a lack of space.
@@ -178,7 +178,7 @@ impl Inner {
     }
 
     /// Runs `decide` and applies the command that it returns, with no other command in between.
-    pub fn replace_subtree(&self, decide: impl FnOnce() -> Result<(Command, Subtree)>) -> Result<Outcome> {
+    pub(super) fn replace_subtree(&self, decide: impl FnOnce() -> Result<(Command, Subtree)>) -> Result<Outcome> {
         if self.config.access == Access::ReadOnly {
             return Err(Error::ReadOnly);
         }
@@ -266,7 +266,7 @@ impl Inner {
     }
 
     /// Makes this zone's commands so far durable, with their content.
-    pub fn sync(&self) -> Result<()> {
+    pub(super) fn sync(&self) -> Result<()> {
         match self.config.access {
             Access::ReadOnly => Ok(()),
             Access::ReadWrite => self.log.sync_to(Lsn(self.last.load(Ordering::Acquire))),
@@ -274,14 +274,14 @@ impl Inner {
     }
 
     /// Syncs, and durably records that fact, so that recovery never verifies these commands' content.
-    pub fn settle(&self) -> Result<()> {
+    pub(super) fn settle(&self) -> Result<()> {
         match self.config.access {
             Access::ReadOnly => Ok(()),
             Access::ReadWrite => self.log.settle_to(Lsn(self.last.load(Ordering::Acquire))),
         }
     }
 
-    pub fn now(&self) -> Timestamp {
+    pub(super) fn now(&self) -> Timestamp {
         self.time.next(self.clock.now())
     }
 }

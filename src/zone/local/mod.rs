@@ -19,5 +19,5 @@ mod zone;
 
 pub use config::{Access, Background, NewZone, ZoneConfig, ZoneParts};
 pub use frozen::FrozenSubtree;
-pub use moved::Subtree;
+use moved::Subtree;
 pub use zone::LocalZone;

@@ -20,7 +20,7 @@ pub struct Subtree {
 
 /// The set of moved inodes. Their numbers are never reused.
 #[derive(Default)]
-pub struct Moved {
+pub(crate) struct Moved {
     count: AtomicU64,
     /// The moved inodes, and the most recently shared directory.
     inodes: Mutex<(Ranges, Option<Ino>)>,
@@ -28,12 +28,12 @@ pub struct Moved {
 
 impl Moved {
     /// The number of directories shared so far.
-    pub fn count(&self) -> u64 {
+    pub(super) fn count(&self) -> u64 {
         self.count.load(Ordering::Acquire)
     }
 
     /// Records a shared directory.
-    pub fn add(&self, tree: &Subtree) {
+    pub(super) fn add(&self, tree: &Subtree) {
         let (inodes, last) = &mut *self.inodes.lock();
         tree.below.iter().for_each(|ino| inodes.add(ino.0, ino.0 + 1));
         *last = Some(tree.top);
@@ -42,7 +42,7 @@ impl Moved {
 
     /// Rejects a command that changes a moved inode. `seen` is the value of [`Moved::count`] when the command was
     /// submitted.
-    pub fn check(&self, command: &Command, seen: u64) -> Result<()> {
+    pub(super) fn check(&self, command: &Command, seen: u64) -> Result<()> {
         let count = self.count();
         let has_waited = seen != count;
         let command = match command {

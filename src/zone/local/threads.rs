@@ -20,7 +20,7 @@ const MAX_POSTPONED: u32 = 4;
 
 /// Wakes the threads.
 #[derive(Default)]
-pub struct Wake {
+pub(crate) struct Wake {
     flush: AtomicBool,
     stop: Mutex<bool>,
     changed: Condvar,
@@ -28,7 +28,7 @@ pub struct Wake {
 
 impl Wake {
     /// Requests a flush.
-    pub fn request_flush(&self) {
+    pub(super) fn request_flush(&self) {
         if !self.flush.swap(true, Ordering::AcqRel) {
             drop(self.stop.lock());
             self.changed.notify_all();
@@ -64,14 +64,14 @@ impl Wake {
 }
 
 /// The running threads. Dropping this stops them, without a final flush or sync.
-pub struct Threads {
+pub(crate) struct Threads {
     inner: Arc<Inner>,
     workers: Vec<Worker>,
 }
 
 impl Threads {
     /// Starts the threads.
-    pub fn start(inner: &Arc<Inner>) -> Result<Threads> {
+    pub(super) fn start(inner: &Arc<Inner>) -> Result<Threads> {
         let mut threads = Threads { inner: inner.clone(), workers: Vec::new() };
         threads.spawn("nexus-drain", run_flush)?;
         threads.spawn("nexus-sync", run_sync)?;

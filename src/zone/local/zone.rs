@@ -53,11 +53,11 @@ impl LocalZone {
         self.inner.next_ino.fetch_add(count.min(Ino::MAX.0), Ordering::Relaxed);
     }
 
-    /// [`crate::digest`] of the zone's state.
+    /// `crate::digest::digest` of the zone's state.
     pub fn digest(&self) -> Result<u128> {
         let mut digest = 0;
         self.inner.state.read(&mut |state| {
-            digest = crate::digest(state)?;
+            digest = crate::digest::digest(state)?;
             Ok(())
         })?;
         Ok(digest)

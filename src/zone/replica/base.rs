@@ -8,7 +8,7 @@ use nexus_kernel::ports::metastore::{MetaSnapshot, Visitor};
 use nexus_kernel::{Error, MetaRead, Metastore, Result, Table};
 
 /// Whether the keys of a table start with an inode number.
-pub fn is_keyed_by_inode(table: Table) -> bool {
+pub(super) fn is_keyed_by_inode(table: Table) -> bool {
     match table {
         Table::Inode | Table::Dentry | Table::Extent | Table::Symlink | Table::Xattr | Table::Orphan => true,
         Table::Blob | Table::BlobRef | Table::Sys => false,
@@ -21,7 +21,7 @@ pub fn is_keyed_by_inode(table: Table) -> bool {
 /// difference between this transaction and the newest state, so reading can continue there. For the same reason, a
 /// single key that is read outside the lock may come from either state.
 #[derive(Clone)]
-pub struct Base {
+pub(crate) struct Base {
     metastore: Arc<dyn Metastore>,
     snapshot: Arc<dyn MetaSnapshot>,
     /// Whether it is below a copy of the memtables, which does not hide later commits.
@@ -30,20 +30,20 @@ pub struct Base {
 
 impl Base {
     /// Opens a transaction on the metastore's newest state.
-    pub fn newest(metastore: Arc<dyn Metastore>) -> Result<Base> {
+    pub(crate) fn newest(metastore: Arc<dyn Metastore>) -> Result<Base> {
         let snapshot = metastore.snapshot()?;
         Ok(Base { metastore, snapshot, is_fixed: false })
     }
 
     /// Returns the same transaction, without the fallback.
-    pub fn fixed(&self) -> Base {
+    pub(super) fn fixed(&self) -> Base {
         Base { is_fixed: true, ..self.clone() }
     }
 
     /// Returns an inode number from which on there is no record.
     ///
     /// The zone's counter is not enough: the imports that 0.2.0 logged set it after their records.
-    pub fn first_new_ino(&self) -> Result<u64> {
+    pub(crate) fn first_new_ino(&self) -> Result<u64> {
         let mut first = self.usage()?.next_ino.0;
         for table in Table::ALL.into_iter().filter(|table| is_keyed_by_inode(*table)) {
             self.scan_back(table, &[], &[0xff; 9], &mut |key, _| {

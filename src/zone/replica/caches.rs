@@ -19,7 +19,7 @@ const INODE_BYTES: u64 = 256;
 const DENTRY_BYTES: u64 = 160;
 
 /// Parent and position of a directory entry.
-pub type Place = (u64, u64);
+pub(crate) type Place = (u64, u64);
 
 /// A key of one of the states that share a cache.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -39,7 +39,7 @@ impl Weighter<Key<Place>, Option<Bytes>> for DentryWeight {
 }
 
 /// The caches of a zone.
-pub struct Caches {
+pub(crate) struct Caches {
     owner: u64,
     inodes: Arc<Cache<Key<u64>, Inode, UnitWeighter>>,
     /// Encoded directory entries. `None` is a negative entry.
@@ -48,7 +48,7 @@ pub struct Caches {
 
 impl Caches {
     /// Creates caches with a combined capacity of `bytes`.
-    pub fn new(bytes: u64) -> Caches {
+    pub(crate) fn new(bytes: u64) -> Caches {
         let inodes = (bytes / 2 / INODE_BYTES).max(64);
         let dentries = (bytes / 2).max(64 * DENTRY_BYTES);
         Caches {
@@ -70,12 +70,12 @@ impl Caches {
     }
 
     /// An inode, if it is cached.
-    pub fn inode(&self, ino: Ino) -> Option<Inode> {
+    pub(super) fn inode(&self, ino: Ino) -> Option<Inode> {
         self.inodes.get(&self.key(ino.0))
     }
 
     /// Stores an inode's newest state. The caller must exclude concurrent changes.
-    pub fn put_inode(&self, ino: Ino, inode: Option<Inode>) {
+    pub(super) fn put_inode(&self, ino: Ino, inode: Option<Inode>) {
         match inode {
             Some(inode) => self.inodes.insert(self.key(ino.0), inode),
             None => drop(self.inodes.remove(&self.key(ino.0))),
@@ -84,7 +84,7 @@ impl Caches {
 
     /// Returns an inode from the cache or from `load`. The loaded value is cached only if the inode has not changed
     /// since `load` started.
-    pub fn inode_or(&self, ino: Ino, load: impl FnOnce() -> Result<Option<Inode>>) -> Result<Option<Inode>> {
+    pub(super) fn inode_or(&self, ino: Ino, load: impl FnOnce() -> Result<Option<Inode>>) -> Result<Option<Inode>> {
         match self.inodes.get_value_or_guard(&self.key(ino.0), Some(Duration::ZERO)) {
             GuardResult::Value(inode) => Ok(Some(inode)),
             GuardResult::Guard(guard) => {
@@ -100,18 +100,22 @@ impl Caches {
     }
 
     /// A directory entry's value, if it is cached.
-    pub fn dentry(&self, place: Place) -> Option<Option<Bytes>> {
+    pub(crate) fn dentry(&self, place: Place) -> Option<Option<Bytes>> {
         self.dentries.get(&self.key(place))
     }
 
     /// Stores an entry's newest value. The caller must exclude concurrent changes.
-    pub fn put_dentry(&self, place: Place, value: Option<Bytes>) {
+    pub(crate) fn put_dentry(&self, place: Place, value: Option<Bytes>) {
         self.dentries.insert(self.key(place), value);
     }
 
     /// Returns an entry from the cache or from `load`. The loaded value is cached only if the entry has not changed
     /// since `load` started.
-    pub fn dentry_or(&self, place: Place, load: impl FnOnce() -> Result<Option<Bytes>>) -> Result<Option<Bytes>> {
+    pub(super) fn dentry_or(
+        &self,
+        place: Place,
+        load: impl FnOnce() -> Result<Option<Bytes>>,
+    ) -> Result<Option<Bytes>> {
         match self.dentries.get_value_or_guard(&self.key(place), Some(Duration::ZERO)) {
             GuardResult::Value(value) => Ok(value),
             GuardResult::Guard(guard) => {

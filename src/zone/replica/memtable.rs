@@ -14,7 +14,7 @@ const ENTRY_BYTES: u64 = 192;
 const SHORT: usize = 16;
 
 /// The change to one key: its new value, or `None` for a tombstone.
-pub type Change = Option<Bytes>;
+pub(crate) type Change = Option<Bytes>;
 
 /// A key that is compared as one integer, which is much faster than comparing bytes. Keys are padded with zeros and
 /// ties go to the shorter one, which gives the same order as byte comparison.
@@ -99,7 +99,7 @@ impl Tree {
 
 /// Sorted in-memory changes to all tables.
 #[derive(Clone, Default)]
-pub struct MemTable {
+pub(crate) struct MemTable {
     tables: [Tree; Table::ALL.len()],
     bytes: u64,
     last: Lsn,
@@ -107,22 +107,22 @@ pub struct MemTable {
 
 impl MemTable {
     /// Whether there are no changes.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
     /// The approximate memory use.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// The LSN of the last command applied.
-    pub fn last(&self) -> Lsn {
+    pub(crate) fn last(&self) -> Lsn {
         self.last
     }
 
     /// Records that all commands up to `lsn` are in this memtable or an earlier one.
-    pub fn set_last(&mut self, lsn: Lsn) {
+    pub(super) fn set_last(&mut self, lsn: Lsn) {
         debug_assert!(lsn >= self.last);
         self.last = lsn;
     }
@@ -132,12 +132,12 @@ impl MemTable {
     }
 
     /// The change to a key, if there is one.
-    pub fn get(&self, table: Table, key: &[u8]) -> Option<&Change> {
+    pub(crate) fn get(&self, table: Table, key: &[u8]) -> Option<&Change> {
         self.tree(table)?.get(key)
     }
 
     /// Sets the change to a key.
-    pub fn insert(&mut self, table: Table, key: &[u8], change: Change) {
+    pub(crate) fn insert(&mut self, table: Table, key: &[u8], change: Change) {
         let Some(tree) = self.tables.get_mut(table as usize - 1) else { return };
         let added = value_bytes(&change);
         match tree.insert(key, change) {
@@ -147,7 +147,7 @@ impl MemTable {
     }
 
     /// Forgets the change to a key, without leaving a tombstone.
-    pub fn remove(&mut self, table: Table, key: &[u8]) {
+    pub(super) fn remove(&mut self, table: Table, key: &[u8]) {
         let Some(tree) = self.tables.get_mut(table as usize - 1) else { return };
         if let Some(old) = tree.remove(key) {
             self.bytes -= entry_bytes(key) + value_bytes(&old);
@@ -155,18 +155,23 @@ impl MemTable {
     }
 
     /// The changes in a key range, in order.
-    pub fn range(&self, table: Table, start: &[u8], end: &[u8]) -> impl DoubleEndedIterator<Item = (&[u8], &Change)> {
+    pub(crate) fn range(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> impl DoubleEndedIterator<Item = (&[u8], &Change)> {
         self.tree(table).map(|tree| tree.range(start, end)).into_iter().flatten()
     }
 
     /// All changes, in order of table and key.
-    pub fn iter(&self) -> impl Iterator<Item = (Table, &[u8], &Change)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Table, &[u8], &Change)> {
         let tables = Table::ALL.into_iter().zip(&self.tables);
         tables.flat_map(|(table, tree)| tree.iter().map(move |(key, change)| (table, key, change)))
     }
 
     /// The number of changed keys.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.tables.iter().map(|tree| tree.short.len() + tree.long.len()).sum()
     }
 }

@@ -9,9 +9,9 @@ mod memtable;
 mod state;
 mod view;
 
-pub use base::Base;
-pub use caches::Caches;
+pub(crate) use base::Base;
+pub(crate) use caches::Caches;
 pub(crate) use full_disk::delete_without_history;
-pub use memtable::MemTable;
-pub use state::State;
-pub use view::{Reader, View, invalidate_paths};
+pub(crate) use memtable::MemTable;
+pub(crate) use state::State;
+pub(crate) use view::{Reader, View, invalidate_paths};

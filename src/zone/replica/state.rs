@@ -18,7 +18,7 @@ use super::view::{Reader, View};
 const FIXED_CACHE_BYTES: u64 = 256 << 10;
 
 /// A zone's state on this node. The caches' locks are last in the lock order.
-pub struct State {
+pub(crate) struct State {
     /// The zone's constants, set once it is formatted.
     pub info: OnceLock<ZoneInfo>,
     /// The metastore that holds the checkpoints.
@@ -31,24 +31,24 @@ pub struct State {
 
 impl State {
     /// Opens the state in a metastore, with empty memtables.
-    pub fn over(metastore: Arc<dyn Metastore>, caches: Caches) -> Result<State> {
+    pub(crate) fn over(metastore: Arc<dyn Metastore>, caches: Caches) -> Result<State> {
         let view = View::new(Base::newest(metastore.clone())?)?;
         Ok(State::new(metastore, caches, view))
     }
 
     /// Creates a state from an existing `view`.
-    pub fn new(metastore: Arc<dyn Metastore>, caches: Caches, view: View) -> State {
+    pub(crate) fn new(metastore: Arc<dyn Metastore>, caches: Caches, view: View) -> State {
         let info = view.info().map_or_else(OnceLock::new, OnceLock::from);
         State { info, metastore, caches, view: RwLock::new(view) }
     }
 
     /// The zone's constants; all zeros before it is formatted.
-    pub fn info(&self) -> ZoneInfo {
+    pub(crate) fn info(&self) -> ZoneInfo {
         self.info.get().copied().unwrap_or_default()
     }
 
     /// Runs `read` in a read transaction on the newest state.
-    pub fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+    pub(crate) fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         // The lock is recursive because `read` may look up an inode separately.
         let view = self.view.read_recursive();
         work::under_lock(|| read(&Reader { view: &view, caches: &self.caches }))
@@ -82,7 +82,7 @@ impl State {
     }
 
     /// Reads an inode.
-    pub fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
+    pub(crate) fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
         if let Some(inode) = self.caches.inode(ino) {
             return Ok(Some(inode));
         }
@@ -93,7 +93,7 @@ impl State {
     }
 
     /// Looks up a directory entry and its position.
-    pub fn lookup(&self, parent: Ino, name: Name<'_>) -> Result<Option<(u64, Dentry)>> {
+    pub(crate) fn lookup(&self, parent: Ino, name: Name<'_>) -> Result<Option<(u64, Dentry)>> {
         let Some(inode) = self.inode(parent)? else { return Ok(None) };
         if inode.flags.has(InodeFlags::COLLIDED) {
             let mut found = None;
@@ -128,7 +128,7 @@ impl State {
     }
 
     /// Reads the newest value of a key. No lock is held while the metastore is read.
-    pub fn fetch(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
+    pub(crate) fn fetch(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         let base = {
             let view = self.view.read_recursive();
             if let Some(change) = view.pending(table, key) {

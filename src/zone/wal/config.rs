@@ -50,7 +50,7 @@ impl WalConfig {
     /// The smallest allowed segment.
     pub const MIN_SEGMENT_BYTES: u64 = HEADER_BYTES + 1024;
     /// The largest allowed segment. Opening the WAL reads each segment into memory.
-    pub const MAX_SEGMENT_BYTES: u64 = 1 << 30;
+    pub(super) const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
     pub(super) fn check(&self) -> Result<()> {
         let good =

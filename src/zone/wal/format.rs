@@ -4,27 +4,27 @@ use nexus_kernel::ports::content::JournaledData;
 use nexus_kernel::{BlobId, Lsn, ZoneIndex};
 
 /// Version of the segment format that this build writes.
-pub const FORMAT_VERSION: u32 = 3;
+const FORMAT_VERSION: u32 = 3;
 /// The oldest version that this build reads. It lacks images and group records.
 const OLDEST_VERSION: u32 = 1;
 /// First bytes of every segment.
-pub const MAGIC: [u8; 8] = *b"nexuslog";
+const MAGIC: [u8; 8] = *b"nexuslog";
 /// The offset of the first record.
-pub const HEADER_BYTES: u64 = 4096;
+pub(super) const HEADER_BYTES: u64 = 4096;
 /// The bytes of the header that are in use.
-pub const HEADER_USED: usize = 64;
+pub(super) const HEADER_USED: usize = 64;
 /// The size of a record's header.
-pub const RECORD_HEADER_BYTES: usize = 32;
+pub(super) const RECORD_HEADER_BYTES: usize = 32;
 /// The size of the blob id and offset at the start of an image's payload.
-pub const IMAGE_HEADER_BYTES: usize = 16;
+pub(super) const IMAGE_HEADER_BYTES: usize = 16;
 /// Records start at multiples of this.
-pub const ALIGN: usize = 8;
+pub(super) const ALIGN: usize = 8;
 /// The zone field of records that belong to no zone.
-pub const NO_ZONE: ZoneIndex = ZoneIndex(u16::MAX);
+pub(super) const NO_ZONE: ZoneIndex = ZoneIndex(u16::MAX);
 
 /// The header of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SegmentHeader {
+pub(crate) struct SegmentHeader {
     /// The epoch in which the segment was written.
     pub epoch: u32,
     /// Segments are numbered without gaps.
@@ -39,7 +39,7 @@ pub struct SegmentHeader {
 
 /// The result of parsing a segment header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ParsedHeader {
+pub(crate) enum ParsedHeader {
     /// An intact header.
     Good(SegmentHeader),
     /// An intact header with an unsupported format version.
@@ -50,7 +50,7 @@ pub enum ParsedHeader {
 
 /// The type of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RecordKind {
+pub(crate) enum RecordKind {
     /// An encoded [`nexus_kernel::Command`] that was applied.
     Command,
     /// Only records the durable LSN.
@@ -65,7 +65,7 @@ pub enum RecordKind {
 
 /// The header of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RecordHeader {
+pub(crate) struct RecordHeader {
     /// The payload length.
     pub len: u32,
     /// The segment's epoch.
@@ -105,7 +105,7 @@ impl RecordKind {
 
 impl SegmentHeader {
     /// Encodes the header.
-    pub fn encode(&self) -> [u8; HEADER_USED] {
+    pub(super) fn encode(&self) -> [u8; HEADER_USED] {
         let mut out = [0; HEADER_USED];
         let mut fill = WriteCursor(&mut out);
         fill.put(&MAGIC);
@@ -122,7 +122,7 @@ impl SegmentHeader {
     }
 
     /// Parses and validates a header.
-    pub fn parse(bytes: &[u8]) -> ParsedHeader {
+    pub(super) fn parse(bytes: &[u8]) -> ParsedHeader {
         let Some((front, crc)) = bytes.get(..HEADER_USED).and_then(|bytes| bytes.split_last_chunk::<4>()) else {
             return ParsedHeader::Bad;
         };
@@ -153,12 +153,12 @@ impl SegmentHeader {
 
 impl RecordHeader {
     /// The size of the record in a segment, with padding.
-    pub fn stored_bytes(&self) -> u64 {
+    pub(super) fn stored_bytes(&self) -> u64 {
         stored_bytes(self.len as usize) as u64
     }
 
     /// Appends the whole record to `out`. `self.len` must be the payload's length.
-    pub fn encode(&self, payload: &[u8], out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, payload: &[u8], out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&[0; 4]);
         out.extend_from_slice(&self.len.to_be_bytes());
@@ -176,7 +176,7 @@ impl RecordHeader {
     }
 
     /// Parses the record at the start of `bytes`. Returns its header and payload if it is intact.
-    pub fn parse(bytes: &[u8]) -> Option<(RecordHeader, &[u8])> {
+    pub(super) fn parse(bytes: &[u8]) -> Option<(RecordHeader, &[u8])> {
         let (crc, rest) = bytes.split_first_chunk::<4>()?;
         let mut take = ReadCursor(rest);
         let len = take.u32()?;
@@ -194,7 +194,7 @@ impl RecordHeader {
     }
 
     /// Reads the epoch and LSN of a possible record without validating it, which saves a search most checksums.
-    pub fn peek(bytes: &[u8]) -> Option<(u32, Lsn)> {
+    pub(super) fn peek(bytes: &[u8]) -> Option<(u32, Lsn)> {
         let mut take = ReadCursor(bytes.get(8..)?);
         let epoch = take.u32()?;
         take.u32()?;
@@ -203,7 +203,7 @@ impl RecordHeader {
 }
 
 /// Encodes the start of an image's payload. The data follows it.
-pub fn image_header(blob: BlobId, offset: u64) -> [u8; IMAGE_HEADER_BYTES] {
+pub(super) fn image_header(blob: BlobId, offset: u64) -> [u8; IMAGE_HEADER_BYTES] {
     let mut out = [0; IMAGE_HEADER_BYTES];
     let mut fill = WriteCursor(&mut out);
     fill.put(&blob.0.to_be_bytes());
@@ -213,7 +213,7 @@ pub fn image_header(blob: BlobId, offset: u64) -> [u8; IMAGE_HEADER_BYTES] {
 
 /// Masks or unmasks the payload of an image. File data may look like WAL records, or even be a copy of another WAL. The
 /// mask keeps recovery's search for records from finding those.
-pub fn mask_image(epoch: u32, lsn: Lsn, payload: &mut [u8]) {
+pub(super) fn mask_image(epoch: u32, lsn: Lsn, payload: &mut [u8]) {
     let mixed = (lsn.0 ^ u64::from(epoch) << 32).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mask = (mixed ^ mixed >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9).to_be_bytes();
     for part in payload.chunks_mut(mask.len()) {
@@ -222,7 +222,7 @@ pub fn mask_image(epoch: u32, lsn: Lsn, payload: &mut [u8]) {
 }
 
 /// Parses the unmasked payload of an image.
-pub fn parse_image(payload: &[u8]) -> Option<JournaledData<'_>> {
+pub(super) fn parse_image(payload: &[u8]) -> Option<JournaledData<'_>> {
     let mut take = ReadCursor(payload);
     let (blob, offset) = (BlobId(take.u64()?), take.u64()?);
     offset.checked_add(take.0.len() as u64)?;
@@ -230,7 +230,7 @@ pub fn parse_image(payload: &[u8]) -> Option<JournaledData<'_>> {
 }
 
 /// The size in a segment of a record whose payload has `len` bytes.
-pub fn stored_bytes(len: usize) -> usize {
+pub(super) fn stored_bytes(len: usize) -> usize {
     (RECORD_HEADER_BYTES + len).next_multiple_of(ALIGN)
 }
 

@@ -11,7 +11,7 @@ use parking_lot::{Condvar, Mutex};
 
 /// Coordinates the sync rounds of one WAL.
 #[derive(Default)]
-pub struct GroupCommit {
+pub(crate) struct GroupCommit {
     state: Mutex<State>,
     /// Callers wait here for the end of even and odd rounds, respectively.
     ended: [Condvar; 2],
@@ -38,24 +38,24 @@ struct Round<'a> {
 
 impl GroupCommit {
     /// Starts with everything up to `durable` already durable.
-    pub fn new(durable: Lsn) -> GroupCommit {
+    pub(super) fn new(durable: Lsn) -> GroupCommit {
         let group_commit = GroupCommit::default();
         group_commit.advance(durable);
         group_commit
     }
 
     /// The highest durable LSN.
-    pub fn durable(&self) -> Lsn {
+    pub(super) fn durable(&self) -> Lsn {
         Lsn(self.durable.load(Ordering::Acquire))
     }
 
     /// Records that everything up to `durable` is durable.
-    pub fn advance(&self, durable: Lsn) {
+    pub(super) fn advance(&self, durable: Lsn) {
         self.state.lock().advance(durable, &self.durable);
     }
 
     /// Returns the error of a failed round or of [`GroupCommit::fail`], if any.
-    pub fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<()> {
         if !self.failed.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -63,7 +63,7 @@ impl GroupCommit {
     }
 
     /// Makes all further calls fail. The first error is the one reported.
-    pub fn fail(&self, error: &Error) {
+    pub(super) fn fail(&self, error: &Error) {
         self.state.lock().failure.get_or_insert_with(|| error.clone());
         self.failed.store(true, Ordering::Release);
     }
@@ -72,7 +72,7 @@ impl GroupCommit {
     ///
     /// `work` must sync at least all records that existed when it started, and return the LSN that it reached. The
     /// caller whose round fails gets `Err(Some(error))`. After that nothing runs, and all callers get `Err(None)`.
-    pub fn run(&self, lsn: Lsn, work: impl FnOnce() -> Result<Lsn>) -> std::result::Result<(), Option<Error>> {
+    pub(super) fn run(&self, lsn: Lsn, work: impl FnOnce() -> Result<Lsn>) -> std::result::Result<(), Option<Error>> {
         let mut state = self.state.lock();
         let mut mine = None;
         while state.failure.is_none() && state.durable < lsn && state.busy {

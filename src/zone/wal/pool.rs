@@ -22,7 +22,7 @@ const STEP_BYTES: u64 = 1 << 20;
 const RETRY: Duration = Duration::from_secs(1);
 
 /// A spare segment.
-pub struct Spare {
+pub(crate) struct Spare {
     /// The serial number in its file name.
     pub serial: u64,
     /// The file.
@@ -39,7 +39,7 @@ pub enum SpaceClass {
 }
 
 /// The spare segments of one WAL.
-pub struct Pool {
+pub(crate) struct Pool {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     config: WalConfig,
@@ -64,23 +64,29 @@ struct State {
 
 impl Pool {
     /// Creates a pool from existing spares, whose serials must be below `next_serial`.
-    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, config: WalConfig, ready: VecDeque<Spare>, next_serial: u64) -> Pool {
+    pub(super) fn new(
+        disk: Arc<dyn Disk>,
+        dir: PathBuf,
+        config: WalConfig,
+        ready: VecDeque<Spare>,
+        next_serial: u64,
+    ) -> Pool {
         let state = Mutex::new(State { ready, next_serial, ..State::default() });
         Pool { disk, dir, config, state, changed: Condvar::new(), short: AtomicBool::new(false) }
     }
 
     /// Whether spares are short, so that the end of the current segment is reserved.
-    pub fn is_short(&self) -> bool {
+    pub(super) fn is_short(&self) -> bool {
         self.short.load(Ordering::Acquire)
     }
 
     /// The number of spares.
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.state.lock().ready.len()
     }
 
     /// Takes a spare. Waits while one is being created, but fails if the disk is full.
-    pub fn take(&self, class: SpaceClass) -> Result<Spare> {
+    pub(super) fn take(&self, class: SpaceClass) -> Result<Spare> {
         let kept_back = match class {
             SpaceClass::Normal => WANTED - 1,
             SpaceClass::Reserved => 0,
@@ -102,13 +108,13 @@ impl Pool {
     }
 
     /// Creates a spare of `len` bytes, outside the pool.
-    pub fn make_short(&self, len: u64) -> Result<Spare> {
+    pub(super) fn make_short(&self, len: u64) -> Result<Spare> {
         let serial = self.new_serial();
         Ok(Spare { serial, file: make_spare(&*self.disk, &self.dir, serial, len)? })
     }
 
     /// Tries to refill the pool. Returns whether it is full.
-    pub fn try_refill(&self) -> bool {
+    pub(super) fn try_refill(&self) -> bool {
         let mut state = self.state.lock();
         self.refill(&mut state, WANTED);
         state.ready.len() >= WANTED
@@ -159,14 +165,14 @@ impl Pool {
     }
 
     /// Allocates the serial for a segment that is being recycled.
-    pub fn new_serial(&self) -> u64 {
+    pub(super) fn new_serial(&self) -> u64 {
         let mut state = self.state.lock();
         state.next_serial += 1;
         state.next_serial - 1
     }
 
     /// Adds a recycled segment. It must already have been durably renamed to a spare.
-    pub fn add(&self, spare: Spare) {
+    pub(super) fn add(&self, spare: Spare) {
         let mut state = self.state.lock();
         state.ready.push_back(spare);
         // There may be space again.
@@ -176,7 +182,7 @@ impl Pool {
     }
 
     /// Deletes the spares beyond those that the WAL needs to keep going.
-    pub fn shrink(&self) -> Result<()> {
+    pub(super) fn shrink(&self) -> Result<()> {
         let surplus: Vec<Spare> = {
             let mut state = self.state.lock();
             let kept = WANTED.min(state.ready.len());
@@ -190,7 +196,7 @@ impl Pool {
     }
 
     /// Starts the preallocation thread, or in inline mode fills the pool directly.
-    pub fn start(self: &Arc<Self>) -> Result<Option<Worker>> {
+    pub(super) fn start(self: &Arc<Self>) -> Result<Option<Worker>> {
         match self.config.preallocate {
             Preallocate::Inline => {
                 self.refill(&mut self.state.lock(), WANTED);
@@ -222,7 +228,7 @@ impl Pool {
     }
 
     /// Stops the thread and ends all waits.
-    pub fn stop(&self) {
+    pub(super) fn stop(&self) {
         self.state.lock().stopped = true;
         self.changed.notify_all();
     }

@@ -16,7 +16,7 @@ use super::segment::{FileRole, Records, evidence, evidence_in_rest, read_file, s
 
 /// A segment and the extent of its valid records.
 #[derive(Clone, Debug)]
-pub struct Scanned {
+pub(crate) struct Scanned {
     /// Its header.
     pub header: SegmentHeader,
     /// One past the LSN of its last record; the header's `first` if it is empty.
@@ -25,7 +25,7 @@ pub struct Scanned {
 
 /// The result of scanning a WAL directory.
 #[derive(Debug, Default)]
-pub struct Scan {
+pub(crate) struct Scan {
     /// The segments that make up the WAL, in order and with consecutive LSNs.
     pub segments: Vec<Scanned>,
     /// Segments after the truncation point, which are not part of the WAL.
@@ -88,13 +88,13 @@ impl Damage {
 }
 
 /// Scans a WAL directory. Fails on corruption.
-pub fn scan(disk: &dyn Disk, dir: &Path, content: &dyn ContentSync) -> Result<Scan> {
+pub(super) fn scan(disk: &dyn Disk, dir: &Path, content: &dyn ContentSync) -> Result<Scan> {
     scan_with(disk, dir, content, &mut Damage::default())
 }
 
 /// Scans a possibly corrupt WAL, truncating it at the first missing record. `checkpoint` is the last record that the
 /// metastore includes. A WAL that does not continue from there restarts after it.
-pub fn scan_damaged(
+pub(super) fn scan_damaged(
     disk: &dyn Disk,
     dir: &Path,
     content: &dyn ContentSync,
@@ -341,7 +341,7 @@ fn damaged_header(path: &Path, why: &str) -> String {
 }
 
 /// The advice appended to errors about a corrupt WAL.
-pub const ADVICE: &str = "nothing was changed; check the disk, then restore the data directory from a backup";
+pub(super) const ADVICE: &str = "nothing was changed; check the disk, then restore the data directory from a backup";
 
 /// Restores journaled data to the content store.
 ///

@@ -11,7 +11,7 @@ use super::format::{ALIGN, HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, Segm
 
 /// The role of a file in the WAL directory, according to its name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FileRole {
+pub(crate) enum FileRole {
     /// `<number>.log`: a segment with records.
     Segment(u64),
     /// `<serial>.spare`: a preallocated segment.
@@ -24,7 +24,7 @@ pub enum FileRole {
 
 impl FileRole {
     /// Parses a file name.
-    pub fn of(name: &str) -> FileRole {
+    pub(super) fn of(name: &str) -> FileRole {
         let Some((digits, extension)) = name.split_once('.') else { return FileRole::Foreign };
         let shape = digits.len() == 16 && digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
         match (u64::from_str_radix(digits, 16), extension) {
@@ -37,22 +37,22 @@ impl FileRole {
 }
 
 /// Path of a segment with records.
-pub fn segment_path(dir: &Path, number: u64) -> PathBuf {
+pub(super) fn segment_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}.log"))
 }
 
 /// Path of a spare segment.
-pub fn spare_path(dir: &Path, serial: u64) -> PathBuf {
+pub(super) fn spare_path(dir: &Path, serial: u64) -> PathBuf {
     dir.join(format!("{serial:016x}.spare"))
 }
 
 /// Path of a spare that is being created.
-pub fn unfinished_path(dir: &Path, serial: u64) -> PathBuf {
+pub(super) fn unfinished_path(dir: &Path, serial: u64) -> PathBuf {
     dir.join(format!("{serial:016x}.new"))
 }
 
 /// Reads the first `len` bytes of a file.
-pub fn read_file(disk: &dyn Disk, path: &Path, len: u64) -> Result<Vec<u8>> {
+pub(super) fn read_file(disk: &dyn Disk, path: &Path, len: u64) -> Result<Vec<u8>> {
     let mut bytes = vec![0; len as usize];
     disk.open(path)?.read_at(&mut bytes, 0)?;
     Ok(bytes)
@@ -60,7 +60,7 @@ pub fn read_file(disk: &dyn Disk, path: &Path, len: u64) -> Result<Vec<u8>> {
 
 /// Iterates over a segment's records, from the header's first LSN up to `limit` (exclusive). Stops at the first offset
 /// that does not hold the expected record.
-pub struct Records<'a> {
+pub(crate) struct Records<'a> {
     bytes: &'a [u8],
     epoch: u32,
     next: Lsn,
@@ -70,17 +70,17 @@ pub struct Records<'a> {
 
 impl<'a> Records<'a> {
     /// Iterates over `bytes`, the contents of the segment with this header.
-    pub fn new(bytes: &'a [u8], header: &SegmentHeader, limit: Lsn) -> Records<'a> {
+    pub(super) fn new(bytes: &'a [u8], header: &SegmentHeader, limit: Lsn) -> Records<'a> {
         Records { bytes, epoch: header.epoch, next: header.first, limit, offset: HEADER_BYTES as usize }
     }
 
     /// The LSN expected of the next record.
-    pub fn next_lsn(&self) -> Lsn {
+    pub(super) fn next_lsn(&self) -> Lsn {
         self.next
     }
 
     /// The offset at which the next record is expected.
-    pub fn offset(&self) -> u64 {
+    pub(super) fn offset(&self) -> u64 {
         self.offset as u64
     }
 }
@@ -104,7 +104,7 @@ impl<'a> Iterator for Records<'a> {
 
 /// What the intact records after a damaged spot reveal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Evidence {
+pub(crate) struct Evidence {
     /// The highest LSN that any of them reports as durable.
     pub durable: Lsn,
     /// Their highest epoch.
@@ -112,7 +112,7 @@ pub struct Evidence {
 }
 
 /// Summarizes the records that [`search`] finds.
-pub fn evidence(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> Evidence {
+pub(super) fn evidence(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> Evidence {
     search(bytes, offset, lsns, epoch).fold(Evidence::default(), |found, record| Evidence {
         durable: found.durable.max(record.durable),
         epoch: found.epoch.max(record.epoch),
@@ -121,14 +121,14 @@ pub fn evidence(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> Evid
 
 /// Like [`evidence`], for the rest of a segment whose next record would have the LSN `lsns.start`. Later ones are close
 /// to that, which spares most of the stale bytes in a recycled file a checksum over a false length.
-pub fn evidence_in_rest(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> Evidence {
+pub(super) fn evidence_in_rest(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> Evidence {
     let most_records = (bytes.len() / RECORD_HEADER_BYTES) as u64;
     evidence(bytes, offset, lsns.start..lsns.end.min(Lsn(lsns.start.0.saturating_add(most_records))), epoch)
 }
 
 /// Searches from `offset` for intact records with an LSN in `lsns` and at least this `epoch`. Stale records in a
 /// recycled file have older epochs or lower LSNs.
-pub fn search(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> impl Iterator<Item = RecordHeader> {
+pub(super) fn search(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> impl Iterator<Item = RecordHeader> {
     static ZEROS: [u8; 4096] = [0; 4096];
     let mut at = offset as usize;
     std::iter::from_fn(move || {

@@ -25,7 +25,7 @@ use super::segment::{segment_path, spare_path};
 const SHORT_SEGMENT_BYTES: u64 = 128 << 10;
 
 /// The syncs that make everything up to `target` durable.
-pub struct SyncWork {
+pub(crate) struct SyncWork {
     /// The last record covered.
     pub target: Lsn,
     /// The segment files to sync, in order.
@@ -35,7 +35,7 @@ pub struct SyncWork {
 }
 
 /// The append side of the WAL.
-pub struct Writer {
+pub(crate) struct Writer {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     config: WalConfig,
@@ -77,7 +77,7 @@ struct Images {
 
 /// The images written up to some point, to be passed to [`Writer::settled`].
 #[derive(Clone, Copy)]
-pub struct ImagesUpTo {
+pub(crate) struct ImagesUpTo {
     last: Lsn,
     bytes: u64,
 }
@@ -85,7 +85,13 @@ pub struct ImagesUpTo {
 impl Writer {
     /// Starts a new epoch in a new segment, whose header is durable on return. Everything in `scan` must already be
     /// durable.
-    pub fn start(disk: Arc<dyn Disk>, dir: &Path, config: &WalConfig, scan: &Scan, pool: &Pool) -> Result<Writer> {
+    pub(super) fn start(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        config: &WalConfig,
+        scan: &Scan,
+        pool: &Pool,
+    ) -> Result<Writer> {
         let epoch = scan.epoch.checked_add(1).ok_or_else(|| overflowed("epoch"))?;
         let last = scan.segments.last().map_or(0, |last| last.header.number);
         let number = last.checked_add(1).ok_or_else(|| overflowed("segment"))?;
@@ -126,17 +132,17 @@ impl Writer {
     }
 
     /// Last record written.
-    pub fn last(&self) -> Lsn {
+    pub(super) fn last(&self) -> Lsn {
         Lsn(self.next.0 - 1)
     }
 
     /// The epoch of the segments that this writer fills.
-    pub fn epoch(&self) -> u32 {
+    pub(super) fn epoch(&self) -> u32 {
         self.epoch
     }
 
     /// Appends a record. On error, nothing was appended.
-    pub fn append(
+    pub(super) fn append(
         &mut self,
         pool: &Pool,
         class: SpaceClass,
@@ -171,7 +177,7 @@ impl Writer {
     }
 
     /// Appends an image. It never uses reserved space.
-    pub fn append_image(&mut self, pool: &Pool, image: JournaledData<'_>, durable: Lsn) -> Result<()> {
+    pub(super) fn append_image(&mut self, pool: &Pool, image: JournaledData<'_>, durable: Lsn) -> Result<()> {
         let mut payload = std::mem::take(&mut self.payload);
         payload.clear();
         payload.extend_from_slice(&image_header(image.blob, image.offset));
@@ -185,18 +191,18 @@ impl Writer {
     }
 
     /// The images written so far. They can be settled once their data is durable in place.
-    pub fn images(&self) -> ImagesUpTo {
+    pub(super) fn images(&self) -> ImagesUpTo {
         ImagesUpTo { last: self.images.last, bytes: self.images.bytes }
     }
 
     /// Records that the data of these images is durable in place.
-    pub fn settled(&mut self, images: ImagesUpTo) {
+    pub(super) fn settled(&mut self, images: ImagesUpTo) {
         self.images.settled = self.images.settled.max(images.last);
         self.images.settled_bytes = self.images.settled_bytes.max(images.bytes);
     }
 
     /// The bytes of unsettled images.
-    pub fn unsettled_bytes(&self) -> u64 {
+    pub(super) fn unsettled_bytes(&self) -> u64 {
         if self.images.last > self.images.settled { self.images.bytes - self.images.settled_bytes } else { 0 }
     }
 
@@ -254,45 +260,45 @@ impl Writer {
     }
 
     /// Whether the last command is durable but no record says so yet.
-    pub fn wants_mark(&self, durable: Lsn) -> bool {
+    pub(super) fn wants_mark(&self, durable: Lsn) -> bool {
         self.recorded.0 < self.last_command && self.last_command <= durable
     }
 
     /// The record that proves to recovery that `lsn` was durable, if one has been written.
-    pub fn record_of(&self, lsn: Lsn) -> Option<Lsn> {
+    pub(super) fn record_of(&self, lsn: Lsn) -> Option<Lsn> {
         let (durable, by) = self.recorded;
         (durable >= lsn).then_some(by)
     }
 
     /// Takes the list of pending syncs.
-    pub fn sync_work(&mut self) -> SyncWork {
+    pub(super) fn sync_work(&mut self) -> SyncWork {
         let mut files = std::mem::take(&mut self.unsynced);
         files.push(self.file.clone());
         SyncWork { target: self.last(), files, names: std::mem::take(&mut self.names_changed) }
     }
 
     /// Records a zone's checkpoint.
-    pub fn checkpointed(&mut self, zone: ZoneIndex, checkpoint: Lsn) {
+    pub(super) fn checkpointed(&mut self, zone: ZoneIndex, checkpoint: Lsn) {
         self.checkpoints.insert(zone, checkpoint);
     }
 
     /// The zones that may pin segments.
-    pub fn zones(&self) -> Vec<ZoneIndex> {
+    pub(super) fn zones(&self) -> Vec<ZoneIndex> {
         self.checkpoints.keys().copied().collect()
     }
 
     /// Stops retaining segments for a deleted zone.
-    pub fn forget(&mut self, zone: ZoneIndex) {
+    pub(super) fn forget(&mut self, zone: ZoneIndex) {
         self.checkpoints.remove(&zone);
     }
 
     /// Whether unsettled images may be all that keeps the oldest segment from being released.
-    pub fn waits_for_images(&self, durable: Lsn) -> bool {
+    pub(super) fn waits_for_images(&self, durable: Lsn) -> bool {
         self.unsettled_bytes() > 0 && self.full.front().is_some_and(|first| first.end.0 <= self.covered(durable).0 + 1)
     }
 
     /// Removes and returns the full segments that are durable and that neither a zone nor an unsettled image needs.
-    pub fn take_covered(&mut self, durable: Lsn) -> VecDeque<Scanned> {
+    pub(super) fn take_covered(&mut self, durable: Lsn) -> VecDeque<Scanned> {
         let covered = match self.unsettled_bytes() {
             0 => self.covered(durable),
             _ => self.covered(durable).min(self.images.settled),
@@ -302,13 +308,13 @@ impl Writer {
     }
 
     /// The number of full segments that no zone needs.
-    pub fn covered_segments(&self, durable: Lsn) -> u64 {
+    pub(super) fn covered_segments(&self, durable: Lsn) -> u64 {
         let covered = self.covered(durable);
         self.full.iter().take_while(|segment| segment.end.0 <= covered.0 + 1).count() as u64
     }
 
     /// Puts back segments from [`Writer::take_covered`] that could not be released.
-    pub fn keep(&mut self, segments: VecDeque<Scanned>) {
+    pub(super) fn keep(&mut self, segments: VecDeque<Scanned>) {
         segments.into_iter().rev().for_each(|segment| self.full.push_front(segment));
     }
 
@@ -320,18 +326,18 @@ impl Writer {
     }
 
     /// The number of full segments that a zone still needs.
-    pub fn held_back_by(&self, zone: ZoneIndex) -> u64 {
+    pub(super) fn held_back_by(&self, zone: ZoneIndex) -> u64 {
         let needs = self.checkpoints.get(&zone).copied().unwrap_or(Lsn(u64::MAX - 1));
         self.full.iter().filter(|segment| segment.end.0 > needs.0 + 1).count() as u64
     }
 
     /// The number of retained full segments.
-    pub fn full_segments(&self) -> u64 {
+    pub(super) fn full_segments(&self) -> u64 {
         self.full.len() as u64
     }
 
     /// All segments with records, in order.
-    pub fn segments(&self) -> Vec<Scanned> {
+    pub(super) fn segments(&self) -> Vec<Scanned> {
         let current = Scanned { header: self.current_header(), end: self.next };
         self.full.iter().cloned().chain([current]).collect()
     }

@@ -17,12 +17,12 @@ use crate::exit::CommandResult;
 use crate::output::Format;
 use crate::progress::Progress;
 
-pub use path::ZonePath;
-pub use target::{Target, volume_of};
+pub(crate) use path::ZonePath;
+pub(crate) use target::{Target, volume_of};
 
 /// The flags of most zone commands.
 #[derive(Args, Debug, Clone)]
-pub struct CommonArgs {
+pub(crate) struct CommonArgs {
     /// The volume that the zone belongs to [default: the mount that contains the current directory, or the only mount]
     #[arg(long, value_name = "VOLUME")]
     pub mount: Option<PathBuf>,
@@ -32,7 +32,7 @@ pub struct CommonArgs {
 
 impl CommonArgs {
     /// Finds the zone, calls `command` with it and its name while a spinner shows `phase`, and prints the outcome.
-    pub fn run(
+    pub(super) fn run(
         &self,
         zone: Option<&Path>,
         phase: &str,
@@ -42,7 +42,7 @@ impl CommonArgs {
     }
 
     /// Calls `command` with a zone and its name while a spinner shows `phase`, and prints the outcome.
-    pub fn run_on(
+    pub(super) fn run_on(
         &self,
         target: &Target,
         phase: &str,
@@ -55,7 +55,7 @@ impl CommonArgs {
 
 /// An optional zone argument.
 #[derive(Args, Debug, Clone)]
-pub struct ZoneSelector {
+pub(crate) struct ZoneSelector {
     /// The zone: its name, an id prefix, or a path inside it [default: the zone of the current directory, or the only
     /// zone]
     pub zone: Option<PathBuf>,
@@ -65,12 +65,16 @@ pub struct ZoneSelector {
 
 impl ZoneSelector {
     /// Calls [`CommonArgs::run`] for the selected zone.
-    pub fn run(&self, phase: &str, command: impl FnOnce(&Target, &str) -> CodedResult<Outcome>) -> CommandResult {
+    pub(super) fn run(
+        &self,
+        phase: &str,
+        command: impl FnOnce(&Target, &str) -> CodedResult<Outcome>,
+    ) -> CommandResult {
         self.common.run(self.zone.as_deref(), phase, command)
     }
 
     /// Finds the selected zone. Among several, the only eventual one is the default.
-    pub fn find_eventual(&self) -> CodedResult<Target> {
+    pub(super) fn find_eventual(&self) -> CodedResult<Target> {
         let mount = self.common.mount.as_deref();
         let only_eventual = || {
             let volume = volume_of(mount).ok().filter(|_| self.zone.is_none())?;
@@ -83,7 +87,7 @@ impl ZoneSelector {
     }
 
     /// Calls [`CommonArgs::run_on`] for the zone of [`ZoneSelector::find_eventual`].
-    pub fn run_eventual(
+    pub(super) fn run_eventual(
         &self,
         phase: &str,
         command: impl FnOnce(&Target, &str) -> CodedResult<Outcome>,
@@ -94,7 +98,7 @@ impl ZoneSelector {
 
 /// The arguments `[ZONE] MEMBER`. If only one is given, it is the member.
 #[derive(Args, Debug, Clone)]
-pub struct MemberSelector {
+pub(crate) struct MemberSelector {
     /// The zone: its name, an id prefix, or a path inside it. Optional if there is only one zone
     #[arg(value_name = "ZONE")]
     first: PathBuf,
@@ -107,7 +111,11 @@ pub struct MemberSelector {
 
 impl MemberSelector {
     /// Calls `command` with the zone, its name and the member, and prints the message that it returns.
-    pub fn run(&self, phase: &str, command: impl FnOnce(&Target, &str, &str) -> CodedResult<String>) -> CommandResult {
+    pub(super) fn run(
+        &self,
+        phase: &str,
+        command: impl FnOnce(&Target, &str, &str) -> CodedResult<String>,
+    ) -> CommandResult {
         let (target, member) = self.find()?;
         self.common.run_on(&target, phase, |target, zone| {
             Ok(Outcome::message(zone, command(target, zone, &member)?).with("member", &*member))
@@ -115,7 +123,7 @@ impl MemberSelector {
     }
 
     /// Finds the zone, and returns it with the member as it was typed.
-    pub fn find(&self) -> CodedResult<(Target, String)> {
+    pub(super) fn find(&self) -> CodedResult<(Target, String)> {
         let word = self.second.as_ref().map(|_| &*self.first);
         let member = self.second.as_ref().unwrap_or(&self.first).to_string_lossy();
         let target = Target::find(word, self.common.mount.as_deref())?;
@@ -129,7 +137,7 @@ impl MemberSelector {
 }
 
 /// Parses the lifetime of an invitation.
-pub fn parse_ttl(text: &str) -> CodedResult<Duration> {
+pub(crate) fn parse_ttl(text: &str) -> CodedResult<Duration> {
     match seconds(text)? {
         0 => Err(error!(InvalidInput, "an invitation must be valid for at least 1s")),
         seconds => Ok(Duration::from_secs(seconds)),
@@ -137,25 +145,25 @@ pub fn parse_ttl(text: &str) -> CodedResult<Duration> {
 }
 
 /// The result of a command, as a line of text and as a JSON object.
-pub struct Outcome {
+pub(crate) struct Outcome {
     pub line: String,
     pub json: Value,
 }
 
 impl Outcome {
     /// A message about a zone.
-    pub fn message(zone: &str, message: String) -> Outcome {
+    pub(crate) fn message(zone: &str, message: String) -> Outcome {
         Outcome { json: json!({ "zone": zone, "message": message }), line: message }
     }
 
     /// The message that a zone has been mounted.
-    pub fn mounted(zone: &str, path: &Path) -> Outcome {
+    pub(crate) fn mounted(zone: &str, path: &Path) -> Outcome {
         Outcome::message(zone, format!("zone {zone} is mounted at {}", path.display()))
             .with("path", path.to_string_lossy())
     }
 
     /// Adds a key to the JSON object.
-    pub fn with(mut self, key: &str, value: impl Into<Value>) -> Outcome {
+    pub(super) fn with(mut self, key: &str, value: impl Into<Value>) -> Outcome {
         if let Some(object) = self.json.as_object_mut() {
             object.insert(key.to_owned(), value.into());
         }
@@ -163,7 +171,7 @@ impl Outcome {
     }
 
     /// Prints the outcome.
-    pub fn print(self, format: Format) -> CommandResult {
+    pub(crate) fn print(self, format: Format) -> CommandResult {
         format.print(&[self.line], &self.json)
     }
 }

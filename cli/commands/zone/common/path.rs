@@ -9,7 +9,7 @@ use nexus_errors::{CodedResult, Context, error};
 use super::target::Target;
 
 /// A path in a zone. It need not exist.
-pub struct ZonePath {
+pub(crate) struct ZonePath {
     /// The zone.
     pub target: Target,
     /// The path from its root.
@@ -18,7 +18,7 @@ pub struct ZonePath {
 
 impl ZonePath {
     /// Finds the zone of `path`. `follows` says whether a symbolic link at its end stands for its target.
-    pub fn find(path: &Path, follows: bool, mount: Option<&Path>) -> CodedResult<ZonePath> {
+    pub(crate) fn find(path: &Path, follows: bool, mount: Option<&Path>) -> CodedResult<ZonePath> {
         let (target, full) = match rooted::locate(path) {
             Some((_, full)) => (Target::at(path, mount)?, full),
             None => {

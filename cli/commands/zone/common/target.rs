@@ -12,7 +12,7 @@ use nexus_errors::{CodedError, CodedResult, ErrorCode, error};
 const MIN_ID_PREFIX: usize = 4;
 
 /// A zone, and the volume that it belongs to.
-pub struct Target {
+pub(crate) struct Target {
     /// The volume.
     pub volume: Volume,
     /// The key for requests: the zone's name, or its id if that name is ambiguous.
@@ -25,7 +25,7 @@ pub struct Target {
 
 /// A zone of this node, whether it is open or not.
 #[derive(Clone)]
-pub struct ZoneRef {
+pub(crate) struct ZoneRef {
     /// Its name.
     pub name: String,
     /// Its id; empty if it is too damaged to tell.
@@ -42,24 +42,24 @@ impl ZoneRef {
 
 impl Target {
     /// Sends the request that `build` makes from the zone's key.
-    pub fn send(&self, build: impl FnOnce(String) -> ZoneRequest) -> CodedResult<()> {
+    pub(crate) fn send(&self, build: impl FnOnce(String) -> ZoneRequest) -> CodedResult<()> {
         self.volume.send(build(self.key.clone()))
     }
 
     /// Sends the typed request that `build` makes from the zone's name or id.
-    pub fn call<T>(&self, build: impl FnOnce(String) -> Call<T>) -> CodedResult<T> {
+    pub(crate) fn call<T>(&self, build: impl FnOnce(String) -> Call<T>) -> CodedResult<T> {
         self.volume.call(build(self.key.clone()))
     }
 
     /// The full form of a path from the zone's root. It stays relative if the zone is not mounted.
-    pub fn show(&self, path: &Path) -> String {
+    pub(crate) fn show(&self, path: &Path) -> String {
         let place = self.place.iter().chain(&self.zone.places).take(1).flatten();
         place.chain(path).collect::<PathBuf>().to_string_lossy().into_owned()
     }
 
     /// Finds the zone that `word` names. A bare word is tried as a name first, then as a path. Without a word, the zone of the
     /// current directory is meant, or else the only zone.
-    pub fn find(word: Option<&Path>, mount: Option<&Path>) -> CodedResult<Target> {
+    pub(crate) fn find(word: Option<&Path>, mount: Option<&Path>) -> CodedResult<Target> {
         let Some(word) = word else {
             return Target::at(Path::new("."), mount).or_else(|_| Target::only(volume_of(mount)?, |_| true));
         };
@@ -72,7 +72,7 @@ impl Target {
     }
 
     /// The volume's only zone among those that `is_eligible` accepts, given whether a zone is in the trash.
-    pub fn only(volume: Volume, is_eligible: impl Fn(bool) -> bool) -> CodedResult<Target> {
+    pub(crate) fn only(volume: Volume, is_eligible: impl Fn(bool) -> bool) -> CodedResult<Target> {
         let listed = volume.call(calls::list_zones())?;
         let in_trash =
             |zone: &ZoneRef| listed.zones.iter().any(|open| open.id == zone.id && open.trashed_since.is_some());
@@ -94,7 +94,7 @@ impl Target {
     }
 
     /// The volume's zone with this name, or with this id prefix.
-    pub fn named(volume: Volume, word: &str) -> CodedResult<Target> {
+    pub(crate) fn named(volume: Volume, word: &str) -> CodedResult<Target> {
         let listed = volume.call(calls::list_zones())?;
         let found: Vec<ZoneRef> = all_zones(&listed).into_iter().filter(|zone| zone.matches(word)).collect();
         match found.as_slice() {
@@ -112,7 +112,7 @@ impl Target {
     }
 
     /// The innermost zone that contains `path`. With `mount`, that mount's membership in the same zone.
-    pub fn at(path: &Path, mount: Option<&Path>) -> CodedResult<Target> {
+    pub(crate) fn at(path: &Path, mount: Option<&Path>) -> CodedResult<Target> {
         let (volume, path) = lookup::of_path(path)?;
         let listed = volume.call(calls::list_zones())?;
         let path = PathBuf::from(&*path.to_string_lossy());
@@ -152,7 +152,7 @@ fn all_zones(listed: &Zones) -> Vec<ZoneRef> {
 }
 
 /// The volume that `--mount` names, or else the nearest mount.
-pub fn volume_of(mount: Option<&Path>) -> CodedResult<find::Volume> {
+pub(crate) fn volume_of(mount: Option<&Path>) -> CodedResult<find::Volume> {
     if mount.is_some() {
         return find::by_name(mount, None);
     }

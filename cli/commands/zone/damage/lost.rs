@@ -26,13 +26,13 @@ const MAX_FILES_AFTER_REMOVAL: usize = 50;
 /// List the files with content that no member serves
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct LostArgs {
+pub(crate) struct LostArgs {
     #[command(flatten)]
     selector: ZoneSelector,
 }
 
 /// Runs the command.
-pub fn run(args: &LostArgs) -> CommandResult {
+pub(crate) fn run(args: &LostArgs) -> CommandResult {
     let target = Target::find(args.selector.zone.as_deref(), args.selector.common.mount.as_deref())?;
     let lost = Progress::during("counting copies", || fetch(&target))?;
     let mut lines = describe(&target, &lost, usize::MAX);
@@ -51,7 +51,7 @@ pub fn run(args: &LostArgs) -> CommandResult {
 }
 
 /// What a zone lacks after a member was removed.
-pub struct AfterRemoval {
+pub(crate) struct AfterRemoval {
     /// The files and how to save them. Empty if nothing is missing.
     pub lines: Vec<String>,
     pub files: Value,
@@ -60,7 +60,7 @@ pub struct AfterRemoval {
 }
 
 /// Counts the copies in a zone from which `member` was just removed.
-pub fn after_removal(target: &Target, member: &str) -> CodedResult<AfterRemoval> {
+pub(crate) fn after_removal(target: &Target, member: &str) -> CodedResult<AfterRemoval> {
     let lost = match fetch(target) {
         // A witness has no files.
         Err(error) if matches!(error.code(), ErrorCode::Unsupported | ErrorCode::InvalidState) => {
@@ -87,7 +87,7 @@ pub fn after_removal(target: &Target, member: &str) -> CodedResult<AfterRemoval>
 }
 
 /// Gets all pages of the list.
-pub fn fetch(target: &Target) -> CodedResult<LostFiles> {
+pub(crate) fn fetch(target: &Target) -> CodedResult<LostFiles> {
     let mut all = target.call(|name| calls::lost_files(name, 0))?;
     while all.has_more {
         let page = target.call(|name| calls::lost_files(name, all.files.len() as u64))?;

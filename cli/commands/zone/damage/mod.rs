@@ -1,4 +1,4 @@
 //! The commands for a zone that has lost content, or whose members disagree.
 
-pub mod lost;
-pub mod repair;
+pub(super) mod lost;
+pub(super) mod repair;

@@ -22,7 +22,7 @@ differs from another member's. All members must be reachable. Exits with 1 if a 
 /// Check a zone, and repair this node's part of it
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct RepairArgs {
+pub(crate) struct RepairArgs {
     #[command(flatten)]
     selector: ZoneSelector,
     /// Make the repairs
@@ -31,7 +31,7 @@ pub struct RepairArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &RepairArgs) -> CommandResult {
+pub(crate) fn run(args: &RepairArgs) -> CommandResult {
     let target = Target::find(args.selector.zone.as_deref(), args.selector.common.mount.as_deref())?;
     let user = rustix::process::getuid().as_raw();
     let report =

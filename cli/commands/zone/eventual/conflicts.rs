@@ -36,7 +36,7 @@ others. A conflict without a copy needs no --keep: it is dismissed, and no file 
 /// List the conflicts from offline changes
 #[derive(Args, Debug, Clone)]
 #[command(after_help = LIST_EXAMPLES)]
-pub struct ConflictsArgs {
+pub(crate) struct ConflictsArgs {
     #[command(flatten)]
     selector: ZoneSelector,
 }
@@ -44,7 +44,7 @@ pub struct ConflictsArgs {
 /// Keep one version of a conflict, and delete the other
 #[derive(Args, Debug, Clone)]
 #[command(after_help = RESOLVE_EXAMPLES)]
-pub struct ResolveArgs {
+pub(crate) struct ResolveArgs {
     /// The path of the conflict, or of its copy
     path: PathBuf,
     /// The version to keep: mine or theirs
@@ -55,7 +55,7 @@ pub struct ResolveArgs {
 }
 
 /// Runs `zone conflicts`.
-pub fn list(args: &ConflictsArgs) -> CommandResult {
+pub(crate) fn list(args: &ConflictsArgs) -> CommandResult {
     let target = args.selector.find_eventual()?;
     let conflicts = target.call(calls::list_conflicts)?;
     let row = |conflict: &ZoneConflictStatus| {
@@ -86,7 +86,7 @@ pub fn list(args: &ConflictsArgs) -> CommandResult {
 }
 
 /// Runs `zone resolve`.
-pub fn resolve(args: &ResolveArgs) -> CommandResult {
+pub(crate) fn resolve(args: &ResolveArgs) -> CommandResult {
     let ZonePath { target, path } = ZonePath::find(&args.path, false, args.common.mount.as_deref())?;
     args.common.run_on(&target, "resolving the conflict", |target, zone| {
         let mut resolved = target.call(|name| calls::resolve_conflict(name, path, args.keep))?;

@@ -1,6 +1,6 @@
 //! The subcommands for working offline in an eventual zone.
 
-pub mod conflicts;
-pub mod offline;
-pub mod pin;
-pub mod sync;
+pub(super) mod conflicts;
+pub(super) mod offline;
+pub(super) mod pin;
+pub(super) mod sync;

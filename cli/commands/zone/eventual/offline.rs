@@ -28,7 +28,7 @@ copy out what you need with `cp -a`.";
 /// Work offline in an eventual zone
 #[derive(Args, Debug, Clone)]
 #[command(after_help = OFFLINE_EXAMPLES)]
-pub struct OfflineArgs {
+pub(crate) struct OfflineArgs {
     #[command(flatten)]
     selector: ZoneSelector,
 }
@@ -36,7 +36,7 @@ pub struct OfflineArgs {
 /// End offline work, and merge its changes
 #[derive(Args, Debug, Clone)]
 #[command(after_help = ONLINE_EXAMPLES)]
-pub struct OnlineArgs {
+pub(crate) struct OnlineArgs {
     #[command(flatten)]
     selector: ZoneSelector,
     /// Delete this node's offline changes instead of merging them
@@ -45,7 +45,7 @@ pub struct OnlineArgs {
 }
 
 /// Runs `zone offline`.
-pub fn go_offline(args: &OfflineArgs) -> CommandResult {
+pub(crate) fn go_offline(args: &OfflineArgs) -> CommandResult {
     args.selector.run_eventual("going offline", |target, zone| {
         target.send(|name| ZoneRequest::Offline { name })?;
         let zones = target.volume.call(calls::list_zones())?.zones;
@@ -59,7 +59,7 @@ pub fn go_offline(args: &OfflineArgs) -> CommandResult {
 }
 
 /// Runs `zone online`.
-pub fn go_online(args: &OnlineArgs) -> CommandResult {
+pub(crate) fn go_online(args: &OnlineArgs) -> CommandResult {
     args.selector.run_eventual("going online", |target, zone| {
         target.send(|name| ZoneRequest::Online { name, discard: args.discard })?;
         let message = match args.discard {

@@ -28,7 +28,7 @@ New content is no longer fetched. What is here stays until its files change or a
 /// Keep content on this node for offline use, or list the pins
 #[derive(Args, Debug, Clone)]
 #[command(after_help = PIN_EXAMPLES)]
-pub struct PinArgs {
+pub(crate) struct PinArgs {
     /// A file or directory in an eventual zone [default: list the pins]
     path: Option<PathBuf>,
     #[command(flatten)]
@@ -38,7 +38,7 @@ pub struct PinArgs {
 /// Remove a pin
 #[derive(Args, Debug, Clone)]
 #[command(after_help = UNPIN_EXAMPLES)]
-pub struct UnpinArgs {
+pub(crate) struct UnpinArgs {
     /// The pinned path, which need not exist any more
     path: PathBuf,
     #[command(flatten)]
@@ -46,7 +46,7 @@ pub struct UnpinArgs {
 }
 
 /// Runs `zone pin`.
-pub fn pin(args: &PinArgs) -> CommandResult {
+pub(crate) fn pin(args: &PinArgs) -> CommandResult {
     let Some(path) = &args.path else { return list_pins(&args.common) };
     let ZonePath { target, path } = ZonePath::find(path, true, args.common.mount.as_deref())?;
     let shown = target.show(&path.0);
@@ -58,7 +58,7 @@ pub fn pin(args: &PinArgs) -> CommandResult {
 }
 
 /// Runs `zone unpin`.
-pub fn unpin(args: &UnpinArgs) -> CommandResult {
+pub(crate) fn unpin(args: &UnpinArgs) -> CommandResult {
     let remove = |follows| -> CodedResult<Outcome> {
         let ZonePath { target, path } = ZonePath::find(&args.path, follows, args.common.mount.as_deref())?;
         let shown = target.show(&path.0);

@@ -31,7 +31,7 @@ after `zone offline`.";
 /// Wait until this node's changes are merged
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct SyncArgs {
+pub(crate) struct SyncArgs {
     #[command(flatten)]
     selector: ZoneSelector,
     /// Wait until this node is in sync
@@ -45,7 +45,7 @@ pub struct SyncArgs {
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the command.
-pub fn run(args: &SyncArgs) -> CommandResult {
+pub(crate) fn run(args: &SyncArgs) -> CommandResult {
     let timeout = args.timeout.or(args.wait.then_some(DEFAULT_TIMEOUT));
     let wait_ms = timeout.map_or(0, |time| u32::try_from(time.as_millis()).unwrap_or(u32::MAX).max(1).into());
     args.selector.run_eventual("waiting for the zone", |target, zone| {

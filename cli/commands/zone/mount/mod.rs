@@ -1,6 +1,6 @@
 //! `nexus-fuse zone mount`: mounts a zone on an empty directory.
 
-pub mod restore;
+pub(super) mod restore;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -26,19 +26,19 @@ zone, all members of that zone see the mount point.";
 /// Mount a zone on an empty directory
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, override_usage = "nexus-fuse zone mount [OPTIONS] [ZONE] <PATH>")]
-pub struct MountArgs {
+pub(crate) struct MountArgs {
     #[command(flatten)]
     pub placement: ZoneAndPath,
 }
 
 /// Runs `zone mount`.
-pub fn run(args: &MountArgs) -> CommandResult {
+pub(super) fn run(args: &MountArgs) -> CommandResult {
     args.placement.mount(false)
 }
 
 /// The arguments of `zone mount` and `zone restore`.
 #[derive(Args, Debug, Clone)]
-pub struct ZoneAndPath {
+pub(crate) struct ZoneAndPath {
     /// The zone: its name, an id prefix, or a path inside it. Optional if there is only one zone
     #[arg(value_name = "ZONE")]
     first: PathBuf,
@@ -51,12 +51,12 @@ pub struct ZoneAndPath {
 
 impl ZoneAndPath {
     /// The directory to mount on.
-    pub fn directory(&self) -> &PathBuf {
+    pub(super) fn directory(&self) -> &PathBuf {
         self.second.as_ref().unwrap_or(&self.first)
     }
 
     /// Mounts the zone. With `from_trash`, the default zone is the only one in the trash.
-    pub fn mount(&self, from_trash: bool) -> CommandResult {
+    fn mount(&self, from_trash: bool) -> CommandResult {
         let outcome = on_empty_directory(self.directory(), |volume, path, inode| {
             let target = match self.second {
                 Some(_) => Target::find(Some(&self.first), volume.data.as_deref())?,
@@ -71,14 +71,14 @@ impl ZoneAndPath {
 }
 
 /// Fails unless the directory, or its parent if it is missing, is on a Nexus mount.
-pub fn check_on_mount(directory: &Path) -> CodedResult<()> {
+pub(crate) fn check_on_mount(directory: &Path) -> CodedResult<()> {
     let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     lookup::of_path(if directory.exists() { directory } else { parent }).map(drop)
 }
 
 /// Calls `mount` with the volume, the path and the inode number of an empty directory. A missing directory is
 /// created, and on a mount removed again if that fails.
-pub fn on_empty_directory(
+pub(crate) fn on_empty_directory(
     wanted: &Path,
     mount: impl FnOnce(&find::Volume, &Path, u64) -> CodedResult<Outcome>,
 ) -> CodedResult<Outcome> {

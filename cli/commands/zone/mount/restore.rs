@@ -41,7 +41,7 @@ const USAGE: &str = "nexus-fuse zone restore [OPTIONS] [ZONE] <PATH>
 /// Bring a zone back from the trash, a backup or its store
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, override_usage = USAGE)]
-pub struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     #[command(flatten)]
     placement: ZoneAndPath,
     /// Make a new zone, with this node as its only member, from the kept backup of ZONE
@@ -61,13 +61,13 @@ pub struct RestoreArgs {
 
 impl RestoreArgs {
     /// The directory to mount the zone on.
-    pub fn directory(&self) -> Option<&PathBuf> {
+    pub(crate) fn directory(&self) -> Option<&PathBuf> {
         if self.list { None } else { Some(self.placement.directory()) }
     }
 }
 
 /// Runs the command.
-pub fn run(args: &RestoreArgs) -> CommandResult {
+pub(crate) fn run(args: &RestoreArgs) -> CommandResult {
     const URL_HINT: &str = "give the store's URL, such as s3://BUCKET/PREFIX or file:///PATH, in place of the zone";
     let first = &args.placement.first;
     if args.from_backup {

@@ -30,13 +30,13 @@ struct NestedZone {
 
 impl<'a> Node<'a> {
     /// Identifies a member of `outer`.
-    pub fn identify(outer: &'a Target, name: &'a str) -> CodedResult<Node<'a>> {
+    pub(super) fn identify(outer: &'a Target, name: &'a str) -> CodedResult<Node<'a>> {
         let writer = outer.call(|zone| calls::member_writer(zone, name.to_owned()))?;
         Ok(Node { outer, name, writer })
     }
 
     /// Asks the daemon. If that fails, the outer zone itself is reported as unchecked.
-    pub fn nested_zones(&self) -> NestedZones<'_> {
+    pub(super) fn nested_zones(&self) -> NestedZones<'_> {
         let found = self.outer.call(|zone| calls::nested_memberships(zone, self.writer));
         let found = found.unwrap_or_else(|error| {
             vec![NestedMembership {
@@ -53,7 +53,7 @@ impl<'a> Node<'a> {
 
 impl NestedZones<'_> {
     /// Calls `remove` with each zone that the node is in, and its member id there. A failure does not stop the others.
-    pub fn remove_all(&mut self, remove: impl Fn(&Target, &str) -> CodedResult<Removal>) {
+    pub(super) fn remove_all(&mut self, remove: impl Fn(&Target, &str) -> CodedResult<Removal>) {
         for zone in &mut self.zones {
             if let Some(member) = &zone.membership.member {
                 let target = Target::named(self.node.outer.volume.clone(), &zone.membership.id);
@@ -63,12 +63,12 @@ impl NestedZones<'_> {
     }
 
     /// The removals that succeeded.
-    pub fn removals(&self) -> impl Iterator<Item = &Removal> {
+    pub(super) fn removals(&self) -> impl Iterator<Item = &Removal> {
         self.zones.iter().filter_map(NestedZone::removed)
     }
 
     /// One object for each zone.
-    pub fn to_json(&self) -> Value {
+    pub(super) fn to_json(&self) -> Value {
         let mut objects = Vec::new();
         for zone in &self.zones {
             objects.push(json!({
@@ -85,7 +85,7 @@ impl NestedZones<'_> {
     }
 
     /// Prints a warning for each zone to which the node keeps, or may keep, its access.
-    pub fn warn(&self) {
+    pub(super) fn warn(&self) {
         let name = self.node.name;
         for zone in &self.zones {
             let NestedMembership { name: zone_name, id, path, member, unchecked } = &zone.membership;
@@ -118,7 +118,7 @@ impl NestedZones<'_> {
     }
 
     /// Fails unless the node is known to be in none of the zones.
-    pub fn check_none_left(&self) -> CodedResult<()> {
+    pub(super) fn check_none_left(&self) -> CodedResult<()> {
         let mut left = Vec::new();
         for zone in &self.zones {
             if zone.removed().is_none() || zone.membership.unchecked.is_some() {

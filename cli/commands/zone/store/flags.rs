@@ -12,11 +12,11 @@ use crate::backup_args::KEEP_HELP;
 use crate::output::warn;
 
 /// The heading of these flags in the help.
-pub const HEADING: &str = "Store options";
+pub(super) const HEADING: &str = "Store options";
 
 /// How this member reaches a store.
 #[derive(Args, Debug, Clone, Default, PartialEq)]
-pub struct AccessFlags {
+pub(crate) struct AccessFlags {
     /// The URL of the store's service, if it is not the provider's default
     #[arg(long, value_name = "URL", value_parser = input::endpoint, help_heading = HEADING)]
     endpoint: Option<String>,
@@ -36,7 +36,7 @@ pub struct AccessFlags {
 
 impl AccessFlags {
     /// The flags in the form of the control protocol.
-    pub fn to_access(&self, url: Option<&StoreUrl>) -> CodedResult<StoreAccess> {
+    pub(super) fn to_access(&self, url: Option<&StoreUrl>) -> CodedResult<StoreAccess> {
         let credentials = self.credentials_file.as_ref().map(|file| input::path_from(file, None));
         Ok(StoreAccess {
             url: url.map(ToString::to_string),
@@ -51,7 +51,7 @@ impl AccessFlags {
 
 /// All that describes a store, except for its URL.
 #[derive(Args, Debug, Clone, Default, PartialEq)]
-pub struct StoreFlags {
+pub(crate) struct StoreFlags {
     #[command(flatten)]
     pub access: AccessFlags,
     /// Compress content before upload: none, lz4, zstd or zstd:LEVEL (1 to 19) [default: none]
@@ -65,7 +65,7 @@ pub struct StoreFlags {
 
 impl StoreFlags {
     /// The store at `url`, in the form of the control protocol.
-    pub fn to_place(&self, url: &StoreUrl) -> CodedResult<StorePlace> {
+    pub(crate) fn to_place(&self, url: &StoreUrl) -> CodedResult<StorePlace> {
         let StoreAccess { endpoint, region, key, credentials, profile, .. } = self.access.to_access(None)?;
         if self.no_fencing {
             warn("fencing is off: never restore this zone on two machines at once, or they could overwrite each other");
@@ -83,7 +83,7 @@ impl StoreFlags {
     }
 
     /// The same with the backups that it keeps, if those are given.
-    pub fn to_setup(&self, url: &StoreUrl, keep: Option<&KeepPolicy>) -> CodedResult<ZoneStoreSetup> {
+    pub(super) fn to_setup(&self, url: &StoreUrl, keep: Option<&KeepPolicy>) -> CodedResult<ZoneStoreSetup> {
         Ok(ZoneStoreSetup {
             place: self.to_place(url)?,
             keep_backups_sec: keep.map(KeepPolicy::keep_seconds),
@@ -92,7 +92,7 @@ impl StoreFlags {
     }
 
     /// Fails with `hint` if any flag is given, for a command line that names no store.
-    pub fn check_unused(&self, hint: &str) -> CodedResult<()> {
+    pub(crate) fn check_unused(&self, hint: &str) -> CodedResult<()> {
         if *self != StoreFlags::default() {
             return Err(error!(InvalidInput, "the store options need a store").hint(hint));
         }
@@ -102,7 +102,7 @@ impl StoreFlags {
 
 /// The optional store of a new zone.
 #[derive(Args, Debug, Clone)]
-pub struct NewStoreFlags {
+pub(crate) struct NewStoreFlags {
     /// Keep the content of all members, and the zone's backups, in this store: s3://BUCKET/PREFIX, gs://..., az://...
     /// or file:///PATH. See `nexus-fuse help zone store`
     #[arg(long, value_name = "URL", value_parser = input::store_url, help_heading = HEADING)]
@@ -116,7 +116,7 @@ pub struct NewStoreFlags {
 
 impl NewStoreFlags {
     /// The store, if one is given.
-    pub fn to_setup(&self) -> CodedResult<Option<Box<ZoneStoreSetup>>> {
+    pub(crate) fn to_setup(&self) -> CodedResult<Option<Box<ZoneStoreSetup>>> {
         let Some(url) = &self.store else {
             self.flags.check_unused("add --store URL")?;
             return Ok(None);
@@ -126,7 +126,7 @@ impl NewStoreFlags {
 }
 
 /// Parses an argument that is either a store's URL or a zone, and returns `None` for a zone.
-pub fn url_in(word: &Path) -> CodedResult<Option<StoreUrl>> {
+pub(crate) fn url_in(word: &Path) -> CodedResult<Option<StoreUrl>> {
     match word.to_str() {
         Some(text) if text.contains("://") => input::store_url(text).map(Some).or_code(ErrorCode::InvalidInput),
         _ => Ok(None),

@@ -17,7 +17,7 @@ use crate::progress::Progress;
 
 /// The store options of `join`.
 #[derive(Args, Debug, Clone, Default, PartialEq)]
-pub struct JoinStoreFlags {
+pub(crate) struct JoinStoreFlags {
     /// Approve the zone's store, which must have this URL
     #[arg(long, value_name = "URL", value_parser = input::store_url, help_heading = HEADING)]
     store: Option<StoreUrl>,
@@ -30,12 +30,12 @@ pub struct JoinStoreFlags {
 
 impl JoinStoreFlags {
     /// Whether any flag is given.
-    pub fn are_given(&self) -> bool {
+    pub(crate) fn are_given(&self) -> bool {
         *self != JoinStoreFlags::default()
     }
 
     /// Applies the flags to the zone that was joined at `directory`, and adds its store to the outcome of the join.
-    pub fn apply(&self, directory: &Path, joined: Outcome) -> CodedResult<Outcome> {
+    pub(crate) fn apply(&self, directory: &Path, joined: Outcome) -> CodedResult<Outcome> {
         match Progress::during("checking the zone's store", || self.set_access(directory)) {
             Ok(None) => Ok(joined),
             Ok(Some(Access { store, refusal })) => {

@@ -2,7 +2,7 @@
 
 mod flags;
 mod joining;
-pub mod show;
+pub(crate) mod show;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -23,8 +23,8 @@ use crate::exit::CommandResult;
 use crate::output::{field, size, warn};
 use crate::progress::Progress;
 
-pub use flags::{NewStoreFlags, StoreFlags, url_in};
-pub use joining::JoinStoreFlags;
+pub(crate) use flags::{NewStoreFlags, StoreFlags, url_in};
+pub(crate) use joining::JoinStoreFlags;
 
 /// How often `--wait` asks how far a move is.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -53,7 +53,7 @@ The new store takes none of the old one's options: repeat --store-key to keep th
 /// Show, set or move the store that holds a zone's content and backups
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
-pub struct StoreArgs {
+pub(crate) struct StoreArgs {
     /// The zone: its name, an id prefix, or a path inside it. Optional if there is only one zone
     zone: Option<PathBuf>,
     /// The new store: s3://BUCKET/PREFIX, gs://..., az://... or file:///PATH. With --approve, the store to approve
@@ -87,7 +87,7 @@ pub struct StoreArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &StoreArgs) -> CommandResult {
+pub(super) fn run(args: &StoreArgs) -> CommandResult {
     let mut zone = args.zone.as_deref();
     let mut url = args.url.clone();
     if url.is_none()

@@ -16,12 +16,12 @@ use nexus::backup::KeepTier;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The stores of a volume's zones.
-pub fn stores_of(volume: &find::Volume) -> CodedResult<ZoneStoreMap> {
+pub(crate) fn stores_of(volume: &find::Volume) -> CodedResult<ZoneStoreMap> {
     volume.call_within(calls::zone_stores(), TIMEOUT)
 }
 
 /// The store's URL, with its endpoint if it has one.
-pub fn address(store: &ZoneStoreStatus) -> String {
+pub(crate) fn address(store: &ZoneStoreStatus) -> String {
     match &store.endpoint {
         Some(endpoint) => format!("{} at {endpoint}", store.url),
         None => store.url.clone(),
@@ -29,7 +29,7 @@ pub fn address(store: &ZoneStoreStatus) -> String {
 }
 
 /// One line about a store, for `status`.
-pub fn summary(store: &ZoneStoreStatus) -> String {
+pub(crate) fn summary(store: &ZoneStoreStatus) -> String {
     let mut text = format!("{} in {}, {} pending", size(store.stored_bytes), store.url, size(store.pending_bytes));
     if !store.moving_from.is_empty() {
         text += &format!(", {} left to move there", size(store.moving_bytes));
@@ -44,7 +44,7 @@ pub fn summary(store: &ZoneStoreStatus) -> String {
 }
 
 /// The fields about a store, for `zone store` and `zone status`.
-pub fn fields(store: &ZoneStoreStatus) -> Vec<String> {
+pub(crate) fn fields(store: &ZoneStoreStatus) -> Vec<String> {
     let encryption = if store.encrypted { "encrypted" } else { "not encrypted" };
     let own = if store.direct { "direct" } else { "through other members (see `nexus-fuse zone store --help`)" };
     let members =
@@ -67,12 +67,12 @@ pub fn fields(store: &ZoneStoreStatus) -> Vec<String> {
 }
 
 /// Says how much deleted and overwritten content a store still has.
-pub fn old_content(store: &ZoneStoreStatus) -> String {
+pub(crate) fn old_content(store: &ZoneStoreStatus) -> String {
     format!("about {} of old content", size(store.retained_bytes.saturating_add(store.dead_bytes)))
 }
 
 /// Says which backups are kept.
-pub fn kept_backups(keep_sec: u64, tiers: &[KeepTier]) -> String {
+pub(crate) fn kept_backups(keep_sec: u64, tiers: &[KeepTier]) -> String {
     match keep_sec {
         0 => "only the newest backup is kept".to_owned(),
         sec => format!("earlier backups are kept {}", describe_keep(sec, tiers)),

@@ -35,7 +35,7 @@ const MAX_LINK_DEPTH: usize = 3;
 /// A larger file is a compiled or bundled program, and is not read.
 const MAX_TEXT_BYTES: u64 = 256 << 10;
 
-pub struct References<'a> {
+pub(crate) struct References<'a> {
     pub settings: &'a Settings,
     /// Where the view is.
     pub top: &'a Path,
@@ -78,7 +78,7 @@ struct Search<'a> {
 
 impl References<'_> {
     /// Adds to a sandbox that has all its other paths, and returns warnings. `copied` are the preset's copies.
-    pub fn add_to(&self, sandbox: &mut Sandbox, copied: &[PathBuf]) -> CodedResult<Vec<String>> {
+    pub(super) fn add_to(&self, sandbox: &mut Sandbox, copied: &[PathBuf]) -> CodedResult<Vec<String>> {
         let machine = self.machine;
         let state = sandbox.binds.iter().filter(|bind| bind.source == bind.target).map(|bind| &bind.target);
         let mut writable = machine.all_canonical(sandbox.write.iter().chain(state));

@@ -12,7 +12,7 @@ const SECRET_NAMES: [&str; 6] = ["token", "secret", "password", "key", "bearer",
 const TOKEN_PREFIXES: [&str; 8] = ["sk-", "ghp_", "gho_", "github_pat_", "glpat-", "xoxb-", "xoxp-", "AKIA"];
 
 /// A command or path in the settings.
-pub struct Use {
+pub(crate) struct Use {
     pub text: String,
     /// The program's job is to print a credential, which it may contain in any form.
     pub gives_credential: bool,
@@ -24,7 +24,7 @@ fn is_loading(name: &str) -> bool {
 }
 
 /// What a settings file runs or loads, except under the keys in `ignored`.
-pub fn uses(path: &Path, content: &[u8], ignored: &[String]) -> Vec<Use> {
+pub(super) fn uses(path: &Path, content: &[u8], ignored: &[String]) -> Vec<Use> {
     let texts = match document::parse(path, content) {
         Some(mut whole) => {
             for key in ignored {
@@ -64,7 +64,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// All that may be a path in a command or script, with `~` for the home directory.
-pub fn candidates(text: &str) -> Vec<String> {
+pub(super) fn candidates(text: &str) -> Vec<String> {
     let mut text = text.to_owned();
     for home in ["\"${HOME}\"", "\"$HOME\"", "${HOME}", "$HOME"] {
         text = text.replace(home, "~");
@@ -80,7 +80,7 @@ pub fn candidates(text: &str) -> Vec<String> {
 
 /// Whether a text has a literal credential. Guard hooks and status lines are full of words such as "secret" and "token",
 /// so a name alone does not count.
-pub fn has_credential(text: &str) -> bool {
+pub(super) fn has_credential(text: &str) -> bool {
     text.lines().any(|line| {
         let is_private_key = line.trim_start().starts_with("-----BEGIN") && line.contains("PRIVATE KEY");
         let has_password = |url: &str| {

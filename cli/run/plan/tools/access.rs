@@ -39,7 +39,7 @@ const SECRET_STORES: [&str; 14] = [
 ];
 const MAX_TEXT_BYTES: u64 = 1 << 20;
 
-pub struct Access<'a> {
+pub(crate) struct Access<'a> {
     pub machine: &'a Machine,
     pub policy: &'a Policy,
     pub settings: &'a Settings,
@@ -60,7 +60,7 @@ pub struct Access<'a> {
 }
 
 impl<'a> Access<'a> {
-    pub fn new(inputs: &'a Inputs, settings: &'a Settings, host: &HostPaths) -> CodedResult<Access<'a>> {
+    pub(super) fn new(inputs: &'a Inputs, settings: &'a Settings, host: &HostPaths) -> CodedResult<Access<'a>> {
         let Inputs { policy, site, machine, .. } = inputs;
         let home = absolute("~".as_ref(), machine)?;
         let caches = machine.path_variable("XDG_CACHE_HOME").unwrap_or_else(|| home.join(".cache"));
@@ -90,12 +90,12 @@ impl<'a> Access<'a> {
         })
     }
 
-    pub fn cache_of(&self, project: &Path) -> PathBuf {
+    pub(super) fn cache_of(&self, project: &Path) -> PathBuf {
         self.caches.join(PrivateFolder::key(project))
     }
 
     /// Where the user's programs look for what is by default at a path such as `~/.config/pip`.
-    pub fn relocated(&self, path: &Path) -> PathBuf {
+    pub(super) fn relocated(&self, path: &Path) -> PathBuf {
         for (variable, folder) in XDG_FOLDERS {
             if let Ok(rest) = path.strip_prefix(self.home.join(folder))
                 && let Some(dir) = self.machine.path_variable(variable)
@@ -107,36 +107,36 @@ impl<'a> Access<'a> {
     }
 
     /// Whether the user has asked for the real file.
-    pub fn is_given(&self, path: &Path) -> bool {
+    pub(super) fn is_given(&self, path: &Path) -> bool {
         is_in(&self.machine.canonical_or_same(path), &self.given)
     }
 
-    pub fn is_hidden(&self, path: &Path) -> bool {
+    pub(super) fn is_hidden(&self, path: &Path) -> bool {
         is_in(&self.machine.canonical_or_same(path), &self.hidden)
     }
 
-    pub fn is_system(&self, canonical: &Path) -> bool {
+    pub(super) fn is_system(&self, canonical: &Path) -> bool {
         is_system_path(canonical) && !canonical.starts_with(&self.real_home)
     }
 
     /// Whether this run can change a canonical path.
-    pub fn is_writable(&self, path: &Path) -> bool {
+    pub(super) fn is_writable(&self, path: &Path) -> bool {
         is_in(path, &self.writable)
     }
 
     /// Whether a run of this or another project may have written a canonical path.
-    pub fn may_be_planted(&self, path: &Path) -> bool {
+    pub(super) fn may_be_planted(&self, path: &Path) -> bool {
         let mut dirs = path.ancestors().skip(1).take_while(|dir| !self.real_home.starts_with(dir));
         self.is_writable(path) || dirs.any(|dir| self.machine.host.stat(&self.cache_of(dir)).is_some())
     }
 
     /// Whether a canonical path is, or contains, the home directory or a folder that all programs share.
-    pub fn is_shared(&self, path: &Path) -> bool {
+    pub(super) fn is_shared(&self, path: &Path) -> bool {
         self.shared.iter().chain([&self.caches]).any(|dir| dir.starts_with(path))
     }
 
     /// The canonical path, unless a run may have chosen where it leads.
-    pub fn follow(&self, path: &Path) -> Option<PathBuf> {
+    pub(super) fn follow(&self, path: &Path) -> Option<PathBuf> {
         if !path.is_absolute() {
             return None;
         }
@@ -146,12 +146,12 @@ impl<'a> Access<'a> {
     }
 
     /// The canonical path, if it may be shown with all that it contains.
-    pub fn showable(&self, path: &Path) -> Option<PathBuf> {
+    pub(super) fn showable(&self, path: &Path) -> Option<PathBuf> {
         self.follow(path).filter(|path| !self.is_shared(path) && !self.is_writable(path) && !is_in(path, &self.stores))
     }
 
     /// Reads a small regular file.
-    pub fn text(&self, path: &Path) -> Option<String> {
+    pub(super) fn text(&self, path: &Path) -> Option<String> {
         let path = self.follow(path)?;
         if !self.machine.is_file(&path) || self.machine.host.stat(&path)?.size_bytes > MAX_TEXT_BYTES {
             return None;
@@ -160,17 +160,17 @@ impl<'a> Access<'a> {
     }
 }
 
-pub fn is_in(path: &Path, dirs: &[PathBuf]) -> bool {
+pub(crate) fn is_in(path: &Path, dirs: &[PathBuf]) -> bool {
     dirs.iter().any(|dir| path.starts_with(dir))
 }
 
 /// The last component, or nothing if that is no text.
-pub fn name_of(path: &Path) -> &str {
+pub(super) fn name_of(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
 /// The canonical paths of the user's keys and logins.
-pub fn secret_stores(machine: &Machine) -> Vec<PathBuf> {
+pub(crate) fn secret_stores(machine: &Machine) -> Vec<PathBuf> {
     let mut paths: Vec<_> = machine.home.iter().flat_map(|home| SECRET_STORES.map(|name| home.join(name))).collect();
     paths.extend(machine.path_variable("GNUPGHOME"));
     let mut stores = machine.all_canonical(&paths);
@@ -179,7 +179,7 @@ pub fn secret_stores(machine: &Machine) -> Vec<PathBuf> {
 }
 
 /// Whether a canonical path is, or contains, the home directory or a folder that all programs share.
-pub fn is_shared_folder(path: &Path, machine: &Machine) -> bool {
+pub(crate) fn is_shared_folder(path: &Path, machine: &Machine) -> bool {
     shared_folders(machine).iter().any(|dir| dir.starts_with(path))
 }
 

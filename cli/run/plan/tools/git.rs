@@ -28,7 +28,7 @@ const PATH_NAMES: [&str; 9] = [
 ];
 const SIGNING_OFF: &str = "'commit.gpgsign=false' 'tag.gpgsign=false'";
 
-pub fn add(access: &Access<'_>, env: &Variables, tools: &mut Tools) {
+pub(super) fn add(access: &Access<'_>, env: &Variables, tools: &mut Tools) {
     let Access { machine, home, .. } = access;
     let path = home.join(".gitconfig");
     // It runs outside the sandbox, so it must not be a program that an earlier command has left.

@@ -33,7 +33,7 @@ const PARTS: [&str; 14] = [
     "pyvenv.cfg",
 ];
 /// Where version managers keep one directory for each version or environment.
-pub const COLLECTIONS: [&str; 13] = [
+pub(super) const COLLECTIONS: [&str; 13] = [
     "versions",
     "node-versions",
     "installs",
@@ -51,9 +51,9 @@ pub const COLLECTIONS: [&str; 13] = [
 /// What only the top of a Python or conda environment, a JDK or a Go distribution has.
 const MARKERS: [&str; 4] = ["pyvenv.cfg", "conda-meta", "lib/jvm.cfg", "pkg/tool"];
 /// The endings of variables that may name a prefix.
-pub const PREFIX_VARIABLES: [&str; 6] = ["_HOME", "ROOT", "_PREFIX", "_ENV", "_DIR", "_INSTALL"];
+pub(super) const PREFIX_VARIABLES: [&str; 6] = ["_HOME", "ROOT", "_PREFIX", "_ENV", "_DIR", "_INSTALL"];
 /// Variables that name a directory with nothing but installed programs.
-pub const TREE_VARIABLES: [&str; 8] = [
+pub(super) const TREE_VARIABLES: [&str; 8] = [
     "RUSTUP_HOME",
     "WORKON_HOME",
     "COREPACK_HOME",
@@ -63,11 +63,11 @@ pub const TREE_VARIABLES: [&str; 8] = [
     "PUPPETEER_CACHE_DIR",
     "CYPRESS_CACHE_FOLDER",
 ];
-pub const MAX_ENTRIES: usize = 4096;
+pub(super) const MAX_ENTRIES: usize = 4096;
 const MAX_SCRIPT_BYTES: u64 = 16 << 10;
 
 #[derive(Default)]
-pub struct Installations {
+pub(crate) struct Installations {
     /// The files and directories to show, with the links that lead to them.
     pub paths: BTreeSet<PathBuf>,
     /// The canonical directories among them.
@@ -77,7 +77,7 @@ pub struct Installations {
 }
 
 impl Installations {
-    pub fn find(access: &Access<'_>, second_paths: &SecondPaths, env: &Variables) -> CodedResult<Installations> {
+    pub(super) fn find(access: &Access<'_>, second_paths: &SecondPaths, env: &Variables) -> CodedResult<Installations> {
         let machine = access.machine;
         let mut search = Search { access, second_paths, found: Installations::default(), seen: BTreeSet::new() };
         for typed in &access.settings.toolchains {
@@ -101,7 +101,7 @@ impl Installations {
         Ok(search.found)
     }
 
-    pub fn contains(&self, canonical: &Path) -> bool {
+    pub(super) fn contains(&self, canonical: &Path) -> bool {
         canonical.ancestors().any(|dir| self.trees.contains(dir))
     }
 }
@@ -257,7 +257,7 @@ impl Search<'_> {
     }
 }
 
-pub fn is_environment(dir: &Path, access: &Access<'_>) -> bool {
+pub(super) fn is_environment(dir: &Path, access: &Access<'_>) -> bool {
     MARKERS.iter().any(|marker| access.machine.exists(&dir.join(marker)))
 }
 

@@ -36,7 +36,7 @@ use super::paths::HostPaths;
 type Variables = BTreeMap<OsString, OsString>;
 
 #[derive(Default)]
-pub struct Tools {
+pub(crate) struct Tools {
     pub additions: Additions,
     /// This and the next two become the fields of [`Sandbox`] with the same names.
     pub overlays: Vec<Overlay>,
@@ -55,7 +55,7 @@ pub struct Tools {
 }
 
 /// Credentials that a run does not get.
-pub struct Withheld {
+pub(crate) struct Withheld {
     /// The flag that would give them.
     pub flag: String,
     /// The hosts that they are for, as far as that is known.
@@ -67,7 +67,12 @@ pub struct Withheld {
 }
 
 /// Adds the tools' variables to `env`, and takes what it replaces out of `baseline`.
-pub fn plan(inputs: &Inputs, host: &HostPaths, env: &mut Variables, baseline: &mut Sandbox) -> CodedResult<Tools> {
+pub(super) fn plan(
+    inputs: &Inputs,
+    host: &HostPaths,
+    env: &mut Variables,
+    baseline: &mut Sandbox,
+) -> CodedResult<Tools> {
     let Some(settings) = &inputs.policy.preset else { return Ok(Tools::default()) };
     let access = Access::new(inputs, settings, host)?;
     // Otherwise a run without an agent's login could replace the program that gets it.

@@ -70,7 +70,7 @@ const RELOCATIONS: [(&str, &str); 8] = [
 ];
 const NETRC_PROGRAMS: [&str; 5] = ["git", "pip", "uv", "go", "curl"];
 
-pub fn add(access: &Access<'_>, env: &mut Variables, baseline: &mut Sandbox, tools: &mut Tools) {
+pub(super) fn add(access: &Access<'_>, env: &mut Variables, baseline: &mut Sandbox, tools: &mut Tools) {
     for family in &FAMILIES {
         for name in family.files {
             let source = source_of(name, access);
@@ -167,7 +167,7 @@ fn add_certificates(source: &Path, text: &str, access: &Access<'_>, tools: &mut 
 }
 
 /// Replaces a file that is shown anyway, if anything has to be removed from it.
-pub fn filter_in_place(path: &Path, access: &Access<'_>, tools: &mut Tools) {
+pub(super) fn filter_in_place(path: &Path, access: &Access<'_>, tools: &mut Tools) {
     let Some(text) = access.text(path) else { return };
     if access.is_given(path) {
         return;
@@ -179,7 +179,7 @@ pub fn filter_in_place(path: &Path, access: &Access<'_>, tools: &mut Tools) {
 }
 
 /// Filters the text of `source`, and records the credentials that the run lacks.
-pub fn filtered(
+pub(super) fn filtered(
     source: &Path,
     syntax: Syntax,
     mut text: String,
@@ -210,12 +210,12 @@ pub fn filtered(
     clean
 }
 
-pub fn read_flag(path: &Path) -> String {
+pub(super) fn read_flag(path: &Path) -> String {
     format!("--read {}", shell_word(path))
 }
 
 /// The hosts of the URLs in a text.
-pub fn hosts(text: &str) -> Vec<String> {
+pub(super) fn hosts(text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for url in text.split("//").skip(1) {
         let authority = url.split(|c: char| c == '/' || c.is_whitespace()).next().unwrap_or_default();

@@ -16,7 +16,7 @@ use crate::creation::Creation;
 const SETTINGS: [(&str, &str); 2] = [(".config/pnpm/rc", "store-dir="), (".config/pnpm/config.yaml", "storeDir: ")];
 
 /// This comes after the user's settings have been copied.
-pub fn add(access: &Access<'_>, tools: &mut Tools) {
+pub(super) fn add(access: &Access<'_>, tools: &mut Tools) {
     if access.machine.find_program("pnpm".as_ref()).is_none() {
         return;
     }

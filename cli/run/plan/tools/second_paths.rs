@@ -15,7 +15,7 @@ use crate::rules::covers;
 const RELOCATING_WORDS: [&str; 11] =
     ["HOME", "CONFIG", "CREDENTIAL", "KEY", "TOKEN", "SECRET", "PASS", "AUTH", "NETRC", "HISTFILE", "XDG_RUNTIME_DIR"];
 
-pub struct SecondPaths(Vec<SecondPath>);
+pub(crate) struct SecondPaths(Vec<SecondPath>);
 
 struct SecondPath {
     /// Canonical.
@@ -30,7 +30,7 @@ enum Origin {
 }
 
 impl SecondPaths {
-    pub fn find(access: &Access<'_>) -> SecondPaths {
+    pub(super) fn find(access: &Access<'_>) -> SecondPaths {
         let Access { machine, home, .. } = access;
         let mut found = SecondPaths(Vec::new());
         found.add_links_in(home, 0, access);
@@ -86,12 +86,12 @@ impl SecondPaths {
     }
 
     /// Whether a sandbox may lack a canonical path unless it is shown.
-    pub fn is_private(&self, path: &Path, access: &Access<'_>) -> bool {
+    pub(super) fn is_private(&self, path: &Path, access: &Access<'_>) -> bool {
         is_in(path, &[access.real_home.clone(), "/tmp".into(), "/run".into()])
             || !access.is_system(path) && self.0.iter().any(|second| path.starts_with(&second.path))
     }
 
-    pub fn cover(self, access: &Access<'_>, installations: &Installations, env: &Variables, tools: &mut Tools) {
+    pub(super) fn cover(self, access: &Access<'_>, installations: &Installations, env: &Variables, tools: &mut Tools) {
         let machine = access.machine;
         let top = access.site.top();
         let mut secrets = access.stores.clone();

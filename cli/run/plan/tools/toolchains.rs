@@ -48,7 +48,7 @@ const DATA_EXTENSIONS: [&str; 7] = ["", "json", "toml", "yml", "yaml", "txt", "i
 /// Libraries have files with any name, and are too large to search.
 const CODE_DIRS: [&str; 9] = ["bin", "lib", "lib64", "include", "share", "src", "node_modules", "gems", "pkgs"];
 
-pub fn add(
+pub(super) fn add(
     access: &Access<'_>,
     found: &Installations,
     second_paths: &SecondPaths,

@@ -33,7 +33,7 @@ fn is_listed(name: &str, list: &str) -> bool {
 }
 
 /// This comes last, since it needs the toolchains, and a variable must not uncover a path.
-pub fn add(access: &Access<'_>, env: &mut Variables, tools: &mut Tools) {
+pub(super) fn add(access: &Access<'_>, env: &mut Variables, tools: &mut Tools) {
     for (key, value) in &access.machine.env {
         let name = key.to_string_lossy();
         if env.contains_key(key) || !is_listed(&name, PASSED) && !is_listed(&name, ONLY_NAMED) {

@@ -19,7 +19,7 @@ const METHOD_NOT_FOUND: i32 = -32601;
 const TERMINAL_LOGIN: &str = "terminal-auth";
 
 /// A line has one message, or a batch.
-pub fn each(line: &mut Value) -> &mut [Value] {
+pub(super) fn each(line: &mut Value) -> &mut [Value] {
     match line {
         Value::Array(batch) => batch,
         single => std::slice::from_mut(single),
@@ -31,7 +31,7 @@ fn method(message: &Value) -> Option<&str> {
 }
 
 /// Removes the file and terminal capabilities from the editor's `initialize`.
-pub fn remove_capabilities(message: &mut Value) {
+pub(super) fn remove_capabilities(message: &mut Value) {
     if method(message) != Some("initialize") {
         return;
     }
@@ -44,7 +44,7 @@ pub fn remove_capabilities(message: &mut Value) {
 }
 
 /// What the user has typed, if the editor's message is a prompt. Attached files are left out.
-pub fn prompt_text(message: &Value) -> Option<String> {
+pub(super) fn prompt_text(message: &Value) -> Option<String> {
     if method(message) != Some("session/prompt") {
         return None;
     }
@@ -54,7 +54,7 @@ pub fn prompt_text(message: &Value) -> Option<String> {
 }
 
 /// The folders of a conversation, if the editor's message opens one.
-pub fn folders(message: &Value) -> Vec<&str> {
+pub(super) fn folders(message: &Value) -> Vec<&str> {
     let further = message.pointer("/params/additionalDirectories").and_then(Value::as_array).into_iter().flatten();
     match method(message) {
         Some("session/new" | "session/load" | "session/resume" | "session/fork") => {
@@ -65,20 +65,20 @@ pub fn folders(message: &Value) -> Vec<&str> {
 }
 
 /// Has the editor show lines in a conversation. They are indented, so that names in them do not count as Markdown.
-pub fn notice(conversation: &str, lines: &[String]) -> Value {
+pub(super) fn notice(conversation: &str, lines: &[String]) -> Value {
     let content = json!({ "type": "text", "text": format!("    {}\n\n", lines.join("\n    ")) });
     let update = json!({ "sessionUpdate": "agent_message_chunk", "content": content });
     json!({ "jsonrpc": "2.0", "method": "session/update", "params": { "sessionId": conversation, "update": update } })
 }
 
-pub fn append_to_prompt(message: &mut Value, note: &str) {
+pub(super) fn append_to_prompt(message: &mut Value, note: &str) {
     if let Some(Value::Array(blocks)) = message.pointer_mut("/params/prompt") {
         blocks.push(json!({ "type": "text", "text": format!("\n\n{note}") }));
     }
 }
 
 #[derive(Debug, PartialEq)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     Pass,
     /// A notification gets no reply.
     Refuse {
@@ -89,7 +89,7 @@ pub enum Verdict {
 }
 
 /// Judges a message of the agent, and removes the parts that must not pass.
-pub fn filter(message: &mut Value) -> Verdict {
+pub(super) fn filter(message: &mut Value) -> Verdict {
     let Value::Object(members) = message else { return Verdict::Invalid };
     members.retain(|name, _| MEMBERS.contains(&name.as_str()));
     match members.get("method") {

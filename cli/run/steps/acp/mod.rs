@@ -30,7 +30,7 @@ const MAX_QUEUED: usize = 16;
 const MAX_WARNINGS: usize = 100;
 
 /// This process's ends of the command's standard streams.
-pub struct Filter {
+pub(crate) struct Filter {
     to_agent: PipeWriter,
     from_agent: PipeReader,
 }
@@ -42,7 +42,7 @@ enum Input {
 
 impl Filter {
     /// Also returns the command's standard input and output.
-    pub fn new() -> CodedResult<(Filter, [OwnedFd; 2])> {
+    pub(crate) fn new() -> CodedResult<(Filter, [OwnedFd; 2])> {
         if errors_reach_editor()? {
             return Err(error!(InvalidInput, "standard error is joined to standard output, and would bypass --acp")
                 .hint("send it elsewhere"));
@@ -54,7 +54,11 @@ impl Filter {
 
     /// Passes messages until the editor's input or the sandbox ends. Returns the thread that passes the command's output,
     /// which ends when the editor has taken the last of it.
-    pub fn run(self, steps: Option<&Steps<'_>>, ended: BorrowedFd<'_>) -> io::Result<JoinHandle<io::Result<()>>> {
+    pub(crate) fn run(
+        self,
+        steps: Option<&Steps<'_>>,
+        ended: BorrowedFd<'_>,
+    ) -> io::Result<JoinHandle<io::Result<()>>> {
         let Filter { mut to_agent, from_agent } = self;
         // With a queue, a refusal does not wait behind a long prompt for an agent that is itself waiting to write.
         let (queue, queued) = mpsc::sync_channel(MAX_QUEUED);
@@ -87,7 +91,7 @@ pub fn with_filter<T>(exec: impl FnOnce([OwnedFd; 2]) -> T) -> CodedResult<T> {
     Ok(result)
 }
 
-pub fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
+pub(crate) fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 

@@ -14,7 +14,7 @@ const ROUNDING: Duration = Duration::from_millis(20);
 const SLOTS: usize = 256;
 
 /// When the leases of one mount end.
-pub struct DirectoryLeases {
+pub(crate) struct DirectoryLeases {
     start: Instant,
     /// In microseconds since `start`.
     ends: Vec<AtomicU64>,
@@ -28,14 +28,14 @@ impl Default for DirectoryLeases {
 
 impl DirectoryLeases {
     /// Records a lease on a directory, and returns its lifetime.
-    pub fn grant(&self, node: u64) -> Duration {
+    pub(crate) fn grant(&self, node: u64) -> Duration {
         let end = (self.start.elapsed() + NAME_TTL + ROUNDING).as_micros() as u64;
         self.slot(node).map(|slot| slot.fetch_max(end, Ordering::SeqCst));
         NAME_TTL
     }
 
     /// Waits until the current lease on a directory has run out, or without one, all current leases.
-    pub fn wait(&self, node: Option<u64>) {
+    pub(crate) fn wait(&self, node: Option<u64>) {
         let end = match node {
             Some(node) => self.slot(node).map(|slot| slot.load(Ordering::SeqCst)),
             None => self.ends.iter().map(|slot| slot.load(Ordering::SeqCst)).max(),

@@ -7,7 +7,7 @@ use parking_lot::{Condvar, Mutex};
 
 /// The in-flight requests of one mount.
 #[derive(Default)]
-pub struct InFlight {
+pub(crate) struct InFlight {
     active: Mutex<Active>,
     ended: Condvar,
 }
@@ -20,14 +20,14 @@ struct Active {
 }
 
 /// Keeps a request registered until dropped.
-pub struct Call<'a> {
+pub(crate) struct Call<'a> {
     calls: &'a InFlight,
     number: u64,
 }
 
 impl InFlight {
     /// Registers a request.
-    pub fn begin(&self) -> Call<'_> {
+    pub(crate) fn begin(&self) -> Call<'_> {
         let mut active = self.active.lock();
         let number = active.next;
         active.next += 1;
@@ -36,7 +36,7 @@ impl InFlight {
     }
 
     /// Waits for the requests that are in flight now. Returns `false` if some are still running at `until`.
-    pub fn await_earlier(&self, until: Instant) -> bool {
+    pub(crate) fn await_earlier(&self, until: Instant) -> bool {
         let after = self.active.lock().next;
         self.ended_before(after, until)
     }

@@ -43,7 +43,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOTS: usize = 4096;
 
 /// Sends the cache invalidations of one mount.
-pub struct Invalidator {
+pub(crate) struct Invalidator {
     shared: Arc<Shared>,
     notifier: OnceLock<Notifier>,
 }
@@ -70,7 +70,7 @@ struct Shared {
 
 /// A position in the sequence of changes.
 #[derive(Clone, Copy)]
-pub struct Since(pub(super) u64);
+pub(crate) struct Since(pub(super) u64);
 
 /// Numbers changes and invalidations, and records the latest number for each inode.
 struct Changes {
@@ -136,7 +136,7 @@ struct State {
 
 impl Invalidator {
     /// Creates the invalidator of a mount with these lookup counts.
-    pub fn new(lookups: Arc<LookupCounts>) -> Invalidator {
+    pub(crate) fn new(lookups: Arc<LookupCounts>) -> Invalidator {
         let shared = Shared {
             lookups,
             changes: Changes::new(),
@@ -153,29 +153,29 @@ impl Invalidator {
     }
 
     /// Sets the notifier that sends the invalidations.
-    pub fn set_notifier(&self, notifier: Notifier) {
+    pub(crate) fn set_notifier(&self, notifier: Notifier) {
         let _ = self.notifier.set(notifier);
     }
 
     /// The connection's notifier, once it is set.
-    pub fn notifier(&self) -> Option<&Notifier> {
+    pub(crate) fn notifier(&self) -> Option<&Notifier> {
         self.notifier.get()
     }
 
     /// The current position in the sequence of changes, or `None` if there is no notifier.
-    pub fn now(&self) -> Option<Since> {
+    pub(crate) fn now(&self) -> Option<Since> {
         self.notifier.get()?;
         Some(self.shared.changes.now())
     }
 
     /// Returns a position that is later than all before.
-    pub fn advance(&self) -> Since {
+    pub(crate) fn advance(&self) -> Since {
         Since(self.shared.changes.next())
     }
 
     /// Whether Linux may cache attributes of `node` that were read after `since`. `is_certain` is false for a directory
     /// entry, which is only sent if it fits in the reply.
-    pub fn may_keep(&self, node: u64, since: Option<Since>, is_certain: bool) -> bool {
+    pub(crate) fn may_keep(&self, node: u64, since: Option<Since>, is_certain: bool) -> bool {
         let (shared, now) = (&self.shared, Instant::now());
         let is_current =
             since.is_some_and(|since| !shared.changes.has_any(node, since)) && shared.arrived(node, now, is_certain);
@@ -184,24 +184,24 @@ impl Invalidator {
     }
 
     /// Whether `node` may have changed after `since`.
-    pub fn has_changed(&self, node: u64, since: Option<Since>) -> bool {
+    pub(crate) fn has_changed(&self, node: u64, since: Option<Since>) -> bool {
         since.is_none_or(|since| self.shared.changes.has_any(node, since))
     }
 
     /// Queues the invalidation of the attributes of all inodes that `select` accepts, and makes no reply in flight cacheable.
-    pub fn changed_all(&self, select: impl Fn(u64) -> bool) {
+    pub(crate) fn changed_all(&self, select: impl Fn(u64) -> bool) {
         self.shared.changes.note_all();
         self.changed(self.shared.lookups.all().into_iter().filter(|node| select(*node)), false);
     }
 
     /// Whether Linux supports pruning the dentries of an inode.
-    pub fn can_prune(&self) -> bool {
+    pub(crate) fn can_prune(&self) -> bool {
         self.notifier.get().is_some_and(Notifier::prunes)
     }
 
     /// Queues the invalidation of inodes that others have changed, and with `names` of their dentries too. The change
     /// must already be applied.
-    pub fn changed(&self, nodes: impl Iterator<Item = u64>, names: bool) {
+    pub(crate) fn changed(&self, nodes: impl Iterator<Item = u64>, names: bool) {
         let shared = &self.shared;
         // Record the change first: a concurrent reply then either sees it, or has already counted its lookup.
         let nodes = nodes.inspect(|node| shared.changes.note(*node));
@@ -223,7 +223,7 @@ impl Invalidator {
 
     /// Invalidates a dentry and everything cached below it. This waits for the directory's lock, so use it only on a
     /// directory that no program is in, and never while handling a request.
-    pub fn unnamed(&self, dir: u64, name: &[u8]) {
+    pub(crate) fn unnamed(&self, dir: u64, name: &[u8]) {
         let Some(notifier) = self.notifier.get() else { return };
         if let Err(error) = notifier.entry_changed(dir, name) {
             tracing::debug!("cannot invalidate a hidden directory entry: {error}");
@@ -231,7 +231,7 @@ impl Invalidator {
     }
 
     /// Queues the invalidation of everything that Linux has cached.
-    pub fn replaced(&self) {
+    pub(crate) fn replaced(&self) {
         self.shared.changes.note_all();
         let Some(notifier) = self.notifier.get() else { return };
         let mut state = self.shared.state.lock();
@@ -256,7 +256,7 @@ impl Invalidator {
     }
 
     /// Sends everything that is queued, including the repeats that are not due yet.
-    pub fn send_queued(&self) {
+    pub(crate) fn send_queued(&self) {
         let Some(notifier) = self.notifier.get() else { return };
         self.shared.deliver(notifier);
         // The background thread may have taken names from the queue. It schedules their repeats before it prunes them.
@@ -268,14 +268,14 @@ impl Invalidator {
     }
 
     /// Prunes the dentries of these inodes now, unless they are in use.
-    pub fn prune(&self, nodes: &[u64]) {
+    pub(crate) fn prune(&self, nodes: &[u64]) {
         if let Some(notifier) = self.notifier.get() {
             self.shared.prune_names(notifier, nodes);
         }
     }
 
     /// Sends all pending attribute invalidations. Call before replying to a request for `node`.
-    pub fn deliver(&self, node: u64) {
+    pub(crate) fn deliver(&self, node: u64) {
         let Some(notifier) = self.notifier.get() else { return };
         let shared = &self.shared;
         if shared.has_pending.load(Ordering::SeqCst) {
@@ -289,7 +289,7 @@ impl Invalidator {
 
     /// Starts or extends the grace period of a file in a replicated zone if Linux may have an old size. Call before
     /// replying to its OPEN.
-    pub fn opened(&self, node: u64) {
+    pub(crate) fn opened(&self, node: u64) {
         let Some(notifier) = self.notifier.get() else { return };
         let shared = &self.shared;
         self.deliver(node);

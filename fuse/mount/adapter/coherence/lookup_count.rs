@@ -19,7 +19,7 @@ const LARGE: u8 = u8::MAX;
 const SHARDS: usize = 64;
 
 /// The counts of one mount.
-pub struct LookupCounts {
+pub(crate) struct LookupCounts {
     shards: Vec<Mutex<Shard>>,
 }
 
@@ -41,12 +41,12 @@ struct Block {
 
 impl LookupCounts {
     /// Creates an empty table.
-    pub fn new() -> LookupCounts {
+    pub(crate) fn new() -> LookupCounts {
         LookupCounts { shards: (0..SHARDS).map(|_| Mutex::default()).collect() }
     }
 
     /// Resets all counts, and passes each node that had one to `released`, with that count.
-    pub fn drain(&self, mut released: impl FnMut(u64, u64)) {
+    pub(crate) fn drain(&self, mut released: impl FnMut(u64, u64)) {
         for shard in &self.shards {
             let shard = std::mem::take(&mut *shard.lock());
             shard.counts().for_each(|(node, count)| released(node, count));
@@ -54,12 +54,12 @@ impl LookupCounts {
     }
 
     /// Counts a lookup of `node`. Call before sending the reply.
-    pub fn add(&self, node: u64) {
+    pub(crate) fn add(&self, node: u64) {
         self.with(node, |shard| shard.add(node));
     }
 
     /// Whether Linux holds a reference to `node`.
-    pub fn has(&self, node: u64) -> bool {
+    pub(crate) fn has(&self, node: u64) -> bool {
         self.with(node, |shard| {
             let block = shard.blocks.get(&(node / BLOCK));
             block.and_then(|block| block.counts.get((node % BLOCK) as usize)).is_some_and(|count| *count > 0)
@@ -68,7 +68,7 @@ impl LookupCounts {
     }
 
     /// Flags the attributes of `node` as invalidated.
-    pub fn drop_attributes(&self, node: u64) {
+    pub(super) fn drop_attributes(&self, node: u64) {
         self.with(node, |shard| {
             if let Some(block) = shard.blocks.get_mut(&(node / BLOCK)) {
                 block.dropped |= 1 << (node % BLOCK);
@@ -77,19 +77,19 @@ impl LookupCounts {
     }
 
     /// Whether the attributes of `node` are flagged as invalidated.
-    pub fn is_dropped(&self, node: u64) -> bool {
+    pub(super) fn is_dropped(&self, node: u64) -> bool {
         let look = |shard: &mut Shard| Some(shard.blocks.get(&(node / BLOCK))?.dropped & (1 << (node % BLOCK)) != 0);
         self.with(node, look).flatten().unwrap_or(false)
     }
 
     /// Clears the invalidation flag of `node`, and returns whether it was set.
-    pub fn take_dropped(&self, node: u64) -> bool {
+    pub(super) fn take_dropped(&self, node: u64) -> bool {
         let take = |shard: &mut Shard| Some(take_bit(&mut shard.blocks.get_mut(&(node / BLOCK))?.dropped, node));
         self.with(node, take).flatten().unwrap_or(false)
     }
 
     /// Flags `node` as changed by others. Returns whether Linux holds a reference to it.
-    pub fn mark_changed(&self, node: u64) -> bool {
+    pub(super) fn mark_changed(&self, node: u64) -> bool {
         let mark = |shard: &mut Shard| {
             let block = shard.blocks.get_mut(&(node / BLOCK))?;
             block.changed |= 1 << (node % BLOCK);
@@ -99,23 +99,23 @@ impl LookupCounts {
     }
 
     /// Clears the flag of [`LookupCounts::mark_changed`], and returns whether it was set.
-    pub fn take_changed(&self, node: u64) -> bool {
+    pub(super) fn take_changed(&self, node: u64) -> bool {
         let take = |shard: &mut Shard| Some(take_bit(&mut shard.blocks.get_mut(&(node / BLOCK))?.changed, node));
         self.with(node, take).flatten().unwrap_or(false)
     }
 
     /// All inodes that Linux holds a reference to.
-    pub fn all(&self) -> Vec<u64> {
+    pub(crate) fn all(&self) -> Vec<u64> {
         self.shards.iter().flat_map(|shard| shard.lock().counts().map(|(node, _)| node).collect::<Vec<_>>()).collect()
     }
 
     /// All nodes with their counts.
-    pub fn counts(&self) -> Vec<(u64, u64)> {
+    pub(crate) fn counts(&self) -> Vec<(u64, u64)> {
         self.shards.iter().flat_map(|shard| shard.lock().counts().collect::<Vec<_>>()).collect()
     }
 
     /// Sets the count of `node`, which must not be zero.
-    pub fn set(&self, node: u64, count: u64) {
+    pub(crate) fn set(&self, node: u64, count: u64) {
         self.with(node, |shard| {
             shard.add(node);
             let block = shard.blocks.get_mut(&(node / BLOCK));
@@ -127,7 +127,7 @@ impl LookupCounts {
     }
 
     /// Subtracts `times` lookups of `node`. Returns `true` if that released the last one.
-    pub fn remove(&self, node: u64, times: u64) -> bool {
+    pub(crate) fn remove(&self, node: u64, times: u64) -> bool {
         self.with(node, |shard| shard.remove(node, times)).unwrap_or(false)
     }
 

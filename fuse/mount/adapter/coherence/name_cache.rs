@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 
 /// How long Linux may cache what is invalidated when it changes.
-pub const CACHED_TTL: Duration = Duration::from_secs(300);
+pub(crate) const CACHED_TTL: Duration = Duration::from_secs(300);
 /// Most absent names that are cached at a time.
 const MAX_ABSENT: usize = 32_768;
 /// The longest that a change waits for an invalidation, which still follows afterwards.
@@ -30,14 +30,14 @@ const SLOTS: usize = 251;
 
 /// A name in the directory with a node id. The empty name stands for the listing.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct CachedName {
+pub(crate) struct CachedName {
     pub dir: u64,
     pub name: Box<[u8]>,
 }
 
 /// An invalidation. Dropping it releases those who wait for it.
 #[derive(Default)]
-pub struct Queued {
+pub(crate) struct Queued {
     /// How often it has been sent.
     round: usize,
     waiters: Vec<mpsc::Sender<()>>,
@@ -45,15 +45,15 @@ pub struct Queued {
 
 /// What a restart carries over.
 #[derive(Default, Serialize, Deserialize)]
-pub struct SavedNames {
+pub(crate) struct SavedNames {
     absent: Vec<CachedName>,
     outdated: Vec<CachedName>,
 }
 
 /// Counts a change of a directory until it is dropped.
-pub struct Changing<'a>(Option<&'a AtomicU32>);
+pub(crate) struct Changing<'a>(Option<&'a AtomicU32>);
 
-pub struct NameCache {
+pub(crate) struct NameCache {
     state: Mutex<State>,
     has_work: Condvar,
     has_sent: Condvar,
@@ -89,7 +89,7 @@ impl Default for NameCache {
 
 impl NameCache {
     /// Records that Linux is about to cache a name as absent. Returns `false` if there is no room.
-    pub fn add_absent(&self, name: CachedName) -> bool {
+    pub(crate) fn add_absent(&self, name: CachedName) -> bool {
         let (mut state, now) = (self.state.lock(), Instant::now());
         if state.absent.len() >= MAX_ABSENT && state.next_expiry.is_none_or(|expiry| expiry <= now) {
             state.absent.retain(|_, expiry| *expiry > now);
@@ -101,24 +101,24 @@ impl NameCache {
     }
 
     /// Forgets an absent name, and returns whether Linux may have cached it.
-    pub fn take_absent(&self, name: &CachedName) -> bool {
+    pub(crate) fn take_absent(&self, name: &CachedName) -> bool {
         self.state.lock().absent.remove(name).is_some()
     }
 
     /// Counts a change that the view makes in a directory.
-    pub fn begin_change(&self, dir: u64) -> Changing<'_> {
+    pub(crate) fn begin_change(&self, dir: u64) -> Changing<'_> {
         Changing(self.slot(dir).inspect(|count| _ = count.fetch_add(1, Ordering::SeqCst)))
     }
 
     /// Queues the invalidation of a name.
-    pub fn queue(&self, name: CachedName) {
+    pub(crate) fn queue(&self, name: CachedName) {
         self.state.lock().due.entry(name).or_default().round = 0;
         self.has_work.notify_one();
     }
 
     /// Queues invalidations, and waits for them unless the view holds a lock that they need, and may be waiting in turn.
     /// Returns the directories that are overdue as a result.
-    pub fn invalidate(&self, names: Vec<CachedName>) -> Vec<u64> {
+    pub(crate) fn invalidate(&self, names: Vec<CachedName>) -> Vec<u64> {
         if names.is_empty() {
             return Vec::new();
         }
@@ -146,12 +146,12 @@ impl NameCache {
         overdue
     }
 
-    pub fn is_overdue(&self, dir: u64) -> bool {
+    pub(crate) fn is_overdue(&self, dir: u64) -> bool {
         self.has_overdue.load(Ordering::SeqCst) && self.state.lock().overdue.contains_key(&dir)
     }
 
     /// Waits while a directory is overdue. The caller may hold its lock, so this gives up too.
-    pub fn await_overdue(&self, dir: u64) {
+    pub(crate) fn await_overdue(&self, dir: u64) {
         if self.has_overdue.load(Ordering::SeqCst) {
             let (mut state, limit) = (self.state.lock(), Instant::now() + MAX_WAIT);
             let Some(deadline) = state.overdue.get(&dir).map(|since| limit.min(*since + MAX_OVERDUE)) else { return };
@@ -160,7 +160,7 @@ impl NameCache {
     }
 
     /// Records that the result of [`NameCache::take_due`] has been sent.
-    pub fn sent(&self, taken: Vec<(CachedName, Queued)>) {
+    pub(crate) fn sent(&self, taken: Vec<(CachedName, Queued)>) {
         let mut state = self.state.lock();
         state.sending.clear();
         let unsent = state.unsent();
@@ -171,7 +171,7 @@ impl NameCache {
     }
 
     /// Waits up to `timeout` for invalidations to become due.
-    pub fn await_work(&self, timeout: Duration) {
+    pub(crate) fn await_work(&self, timeout: Duration) {
         let (mut state, now) = (self.state.lock(), Instant::now());
         if state.due.keys().all(|name| self.is_changing(name.dir)) {
             let repeats = state.repeats.iter().filter_map(|queue| queue.front().map(|(due, _)| *due));
@@ -181,7 +181,7 @@ impl NameCache {
     }
 
     /// Takes the invalidations that can be sent now, and schedules their repeats.
-    pub fn take_due(&self) -> Vec<(CachedName, Queued)> {
+    pub(crate) fn take_due(&self) -> Vec<(CachedName, Queued)> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         let State { due, repeats, sending, .. } = &mut *state;
         for (round, queue) in (1..).zip(repeats.iter_mut()) {
@@ -199,13 +199,13 @@ impl NameCache {
         taken
     }
 
-    pub fn save(&self) -> SavedNames {
+    pub(crate) fn save(&self) -> SavedNames {
         let state = self.state.lock();
         let outdated = state.due.keys().chain(state.repeats.iter().flatten().map(|(_, name)| name));
         SavedNames { absent: state.absent.keys().cloned().collect(), outdated: outdated.cloned().collect() }
     }
 
-    pub fn restore(&self, saved: SavedNames) {
+    pub(crate) fn restore(&self, saved: SavedNames) {
         saved.absent.into_iter().for_each(|name| _ = self.add_absent(name));
         saved.outdated.into_iter().for_each(|name| self.queue(name));
     }

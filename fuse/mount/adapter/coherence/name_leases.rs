@@ -19,7 +19,7 @@ const MAX_CONTESTED: usize = 64;
 
 /// The names that Linux may cache for longer than [`NAME_TTL`].
 #[derive(Default)]
-pub struct NameLeases(Mutex<State>);
+pub(crate) struct NameLeases(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -38,7 +38,7 @@ struct Lease {
 
 impl NameLeases {
     /// Records that `name` in `dir` leads to `node`. Returns for how much of `ttl` Linux may cache that.
-    pub fn grant(&self, dir: u64, name: &[u8], node: u64, ttl: Duration) -> Duration {
+    pub(crate) fn grant(&self, dir: u64, name: &[u8], node: u64, ttl: Duration) -> Duration {
         if ttl <= NAME_TTL {
             return ttl;
         }
@@ -58,7 +58,7 @@ impl NameLeases {
     }
 
     /// Records an open. Linux counts from when the caller's thread runs again, which this is the first sign of.
-    pub fn opened(&self, node: u64) {
+    pub(crate) fn opened(&self, node: u64) {
         if let Some(lease) = self.0.lock().leases.get_mut(&node).filter(|lease| !lease.is_opened) {
             lease.since = Instant::now();
             lease.is_opened = true;
@@ -66,7 +66,7 @@ impl NameLeases {
     }
 
     /// Returns when Linux stops using the name that `node` lost at `lost`, and has that name not cached again.
-    pub fn recall(&self, node: u64, lost: Instant) -> Instant {
+    pub(crate) fn recall(&self, node: u64, lost: Instant) -> Instant {
         let mut state = self.0.lock();
         let mut end = lost + NAME_TTL;
         if let Some(lease) = state.leases.get(&node).copied() {

@@ -10,7 +10,7 @@ const MAX_FILES: usize = 50_000;
 
 /// The content version of the pages that one mount has cached, by node id.
 #[derive(Default)]
-pub struct Pages(HashMap<u64, Cached>);
+pub(crate) struct Pages(HashMap<u64, Cached>);
 
 struct Cached {
     version: u64,
@@ -20,7 +20,7 @@ struct Cached {
 
 impl Pages {
     /// Records an open, and returns whether the cached pages are still valid.
-    pub fn opened(&mut self, node: u64, handle: u64, version: u64) -> bool {
+    pub(crate) fn opened(&mut self, node: u64, handle: u64, version: u64) -> bool {
         if self.0.get(&node).is_some_and(|cached| cached.version == version && cached.dropping.is_none()) {
             return true;
         }
@@ -32,14 +32,14 @@ impl Pages {
     }
 
     /// Records a read.
-    pub fn read(&mut self, node: u64, handle: u64) {
+    pub(crate) fn read(&mut self, node: u64, handle: u64) {
         if let Some(cached) = self.0.get_mut(&node) {
             cached.dropping.take_if(|dropping| *dropping == handle);
         }
     }
 
     /// Records that the version of a file's pages is unknown.
-    pub fn forget(&mut self, node: u64) {
+    pub(crate) fn forget(&mut self, node: u64) {
         self.0.remove(&node);
     }
 }

@@ -16,7 +16,7 @@ use super::Since;
 
 /// The patches that are being applied below one mount.
 #[derive(Default)]
-pub struct Patches {
+pub(crate) struct Patches {
     /// What each has changed so far, by the thread that applies it.
     running: Mutex<HashMap<ThreadId, PatchChanges>>,
     /// The position at which the last one ended: 0 if there was none, and the maximum while one runs.
@@ -25,7 +25,7 @@ pub struct Patches {
 
 /// What a patch has changed.
 #[derive(Default)]
-pub struct PatchChanges {
+pub(crate) struct PatchChanges {
     /// Each directory and name, with the file that it referred to before.
     pub(in crate::adapter) entries: Vec<(FileId, Box<[u8]>, Option<FileId>)>,
     /// Files whose content has changed.
@@ -37,7 +37,7 @@ pub struct PatchChanges {
 /// Something that Linux must drop, and that takes a lock there. See
 /// [`BlockingInvalidator`](crate::adapter::BlockingInvalidator).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Outdated {
+pub(crate) enum Outdated {
     /// A name in a directory, and whether to only expire it.
     Name(u64, Box<[u8]>, bool),
     /// A file's content, or a directory's listing.
@@ -46,14 +46,14 @@ pub enum Outdated {
 
 impl Patches {
     /// Starts collecting the changes that the calling thread reports.
-    pub fn begin(&self) {
+    pub(crate) fn begin(&self) {
         let mut running = self.running.lock();
         running.insert(thread::current().id(), PatchChanges::default());
         self.ended.store(u64::MAX, Ordering::SeqCst);
     }
 
     /// Collects a change. Returns `false` if the calling thread is not applying a patch.
-    pub fn record(&self, change: &Invalidation<'_>) -> bool {
+    pub(crate) fn record(&self, change: &Invalidation<'_>) -> bool {
         let mut running = self.running.lock();
         let Some(changes) = running.get_mut(&thread::current().id()) else { return false };
         match *change {
@@ -71,7 +71,7 @@ impl Patches {
     }
 
     /// Ends the calling thread's patch at the position that `next` returns, and returns its changes.
-    pub fn end(&self, next: impl FnOnce() -> Since) -> PatchChanges {
+    pub(crate) fn end(&self, next: impl FnOnce() -> Since) -> PatchChanges {
         let mut running = self.running.lock();
         let changes = running.remove(&thread::current().id()).unwrap_or_default();
         if running.is_empty() {
@@ -81,7 +81,7 @@ impl Patches {
     }
 
     /// Whether a patch may have changed what was read after `since`.
-    pub fn may_have_changed(&self, since: Option<Since>) -> bool {
+    pub(crate) fn may_have_changed(&self, since: Option<Since>) -> bool {
         self.ended.load(Ordering::SeqCst) > since.map_or(0, |since| since.0)
     }
 }

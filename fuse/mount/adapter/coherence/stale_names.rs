@@ -17,7 +17,7 @@ const STALE_FOR: Duration = FILE_TTL.saturating_mul(2);
 
 /// Files that have recently lost a name.
 #[derive(Default)]
-pub struct StaleNames {
+pub(crate) struct StaleNames {
     state: Mutex<State>,
     /// Whether any file is recorded, so that the common case takes no lock.
     is_any: AtomicBool,
@@ -46,7 +46,7 @@ enum Retry {
 
 impl StaleNames {
     /// Records that these inodes have lost a name.
-    pub fn note(&self, nodes: impl Iterator<Item = u64>, now: Instant) {
+    pub(crate) fn note(&self, nodes: impl Iterator<Item = u64>, now: Instant) {
         let mut state = self.state.lock();
         state.forget(now);
         for node in nodes {
@@ -58,7 +58,7 @@ impl StaleNames {
 
     /// Whether a thread that reached `node` by name must look it up again. Threads outside the mount's pid namespace
     /// all have id 0. They cannot be distinguished, so they never retry.
-    pub fn must_retry_open(&self, node: u64, thread: u32, now: Instant) -> bool {
+    pub(crate) fn must_retry_open(&self, node: u64, thread: u32, now: Instant) -> bool {
         if thread == 0 || !self.is_any.load(Ordering::SeqCst) {
             return false;
         }
@@ -70,12 +70,12 @@ impl StaleNames {
     }
 
     /// Whether `node` has recently lost a name.
-    pub fn has(&self, node: u64, now: Instant) -> bool {
+    pub(crate) fn has(&self, node: u64, now: Instant) -> bool {
         self.state.lock().nodes.get(&node).is_some_and(|at| now.duration_since(*at) < STALE_FOR)
     }
 
     /// The nodes that have recently lost a name, and when.
-    pub fn recent(&self, now: Instant) -> Vec<(u64, Instant)> {
+    pub(crate) fn recent(&self, now: Instant) -> Vec<(u64, Instant)> {
         let state = self.state.lock();
         state
             .nodes
@@ -86,7 +86,7 @@ impl StaleNames {
     }
 
     /// Records that a thread got ESTALE for another reason.
-    pub fn begin_retry(&self, thread: u32, now: Instant) {
+    pub(crate) fn begin_retry(&self, thread: u32, now: Instant) {
         if thread != 0 {
             // No file has id 0. Recording it keeps the thread's entry for as long as a stale name would.
             self.note([0].into_iter(), now);
@@ -95,19 +95,19 @@ impl StaleNames {
     }
 
     /// Whether a thread is on its retry. Linux retries only once.
-    pub fn is_retrying(&self, thread: u32) -> bool {
+    pub(crate) fn is_retrying(&self, thread: u32) -> bool {
         self.retry_of(thread).is_some_and(|retry| !matches!(retry, Retry::Missed(_)))
     }
 
     /// Whether a thread's retry missed a name in `dir`. Its next lookup there is trusted, so that lookup must be
     /// current.
-    pub fn has_missed(&self, thread: u32, dir: u64) -> bool {
+    pub(crate) fn has_missed(&self, thread: u32, dir: u64) -> bool {
         self.retry_of(thread) == Some(Retry::Missed(dir))
     }
 
     /// Records a thread's lookup in `dir`. `leads_on` is `None` for a miss, and otherwise says whether a path can
     /// continue through the result.
-    pub fn looked_up(&self, thread: u32, dir: u64, leads_on: Option<bool>) {
+    pub(crate) fn looked_up(&self, thread: u32, dir: u64, leads_on: Option<bool>) {
         match (self.retry_of(thread), leads_on) {
             (None, _) | (Some(Retry::Resolving), Some(_)) => None,
             (Some(Retry::Resolving), None) => self.state.lock().retries.insert(thread, Retry::Missed(dir)),
@@ -119,7 +119,7 @@ impl StaleNames {
     }
 
     /// Records that a thread has resolved a path for something other than opening the file.
-    pub fn end_retry(&self, thread: u32) {
+    pub(crate) fn end_retry(&self, thread: u32) {
         if self.is_any.load(Ordering::SeqCst) {
             self.state.lock().retries.remove(&thread);
         }

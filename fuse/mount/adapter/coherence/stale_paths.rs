@@ -18,7 +18,7 @@ const RETRY_EXPIRY: Duration = Duration::from_secs(10);
 
 /// Inodes that have just lost a name.
 #[derive(Default)]
-pub struct StalePaths {
+pub(crate) struct StalePaths {
     nodes: Mutex<VecDeque<(Instant, u64)>>,
     /// Those that Linux has not looked up since. A directory has one name there, which a lookup replaces.
     unconfirmed: Mutex<HashMap<u64, Instant>>,
@@ -28,7 +28,7 @@ pub struct StalePaths {
 
 impl StalePaths {
     /// Records that these inodes, of any kind, have lost a name.
-    pub fn note(&self, lost: impl Iterator<Item = u64>, now: Instant) {
+    pub(crate) fn note(&self, lost: impl Iterator<Item = u64>, now: Instant) {
         let mut nodes = self.nodes.lock();
         let old = nodes.partition_point(|(at, _)| now.duration_since(*at) >= STALE_FOR);
         nodes.drain(..old);
@@ -41,12 +41,12 @@ impl StalePaths {
     }
 
     /// Records that Linux has learned the current name of a directory.
-    pub fn confirm(&self, dir: u64) {
+    pub(crate) fn confirm(&self, dir: u64) {
         self.unconfirmed.lock().remove(&dir);
     }
 
     /// Whether a path can lead through any of the recorded inodes, as decided by `leads`.
-    pub fn is_any(&self, now: Instant, leads: impl Fn(u64) -> bool) -> bool {
+    pub(crate) fn is_any(&self, now: Instant, leads: impl Fn(u64) -> bool) -> bool {
         loop {
             let last = self.nodes.lock().back().copied();
             let Some(last) = last.filter(|(at, _)| now.duration_since(*at) < STALE_FOR) else { return false };
@@ -59,17 +59,17 @@ impl StalePaths {
     }
 
     /// Whether Linux may still know the directory `node` by a name that it has just lost.
-    pub fn has(&self, node: u64, now: Instant) -> bool {
+    pub(crate) fn has(&self, node: u64, now: Instant) -> bool {
         self.unconfirmed.lock().get(&node).is_some_and(|at| now.duration_since(*at) < STALE_FOR)
     }
 
     /// Whether a thread got ESTALE and has not finished resolving a path since.
-    pub fn was_refused(&self, thread: u32) -> bool {
+    pub(crate) fn was_refused(&self, thread: u32) -> bool {
         self.refused.lock().get(&thread).is_some_and(|(at, _)| at.elapsed() < RETRY_EXPIRY)
     }
 
     /// Records that a thread gets ESTALE.
-    pub fn refuse(&self, thread: u32, opens: bool, now: Instant) {
+    pub(crate) fn refuse(&self, thread: u32, opens: bool, now: Instant) {
         let mut refused = self.refused.lock();
         if refused.len() >= MAX_THREADS {
             refused.retain(|_, (at, _)| now.duration_since(*at) < RETRY_EXPIRY);
@@ -79,7 +79,7 @@ impl StalePaths {
 
     /// Whether this request may be the retry of a thread's system call. Two OPENs in a row are left to
     /// [`super::stale_names`], which tracks them more precisely.
-    pub fn is_second_try(&self, thread: u32, opens: bool) -> bool {
+    pub(crate) fn is_second_try(&self, thread: u32, opens: bool) -> bool {
         self.refused
             .lock()
             .remove(&thread)

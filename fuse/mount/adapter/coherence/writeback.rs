@@ -25,7 +25,7 @@ const THREAD_LIFETIME: Duration = Duration::from_secs(1);
 const HELPER_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Sends the notification for a write-back, which waits for pages that unanswered requests may have locked.
-pub trait WritebackSender: Send + Sync {
+pub(crate) trait WritebackSender: Send + Sync {
     /// Returns once Linux has written back and dropped the pages, or `false` if that has failed.
     fn write_back(&self, node: u64, range: Range<u64>) -> bool;
 
@@ -54,7 +54,7 @@ type StartHelper = dyn Fn() -> Option<Arc<dyn WritebackSender>> + Send + Sync;
 
 /// Forces write-back on one mount.
 #[derive(Default)]
-pub struct Writeback {
+pub(crate) struct Writeback {
     notifier: OnceLock<Notifier>,
     start_helper: OnceLock<Box<StartHelper>>,
     helper: Mutex<Option<Weak<dyn WritebackSender>>>,
@@ -67,18 +67,18 @@ type Job = Box<dyn FnOnce() + Send>;
 
 impl Writeback {
     /// Sets the connection to Linux. Until then nothing is cached there.
-    pub fn connect(&self, notifier: Notifier) {
+    pub(crate) fn connect(&self, notifier: Notifier) {
         let _ = self.notifier.set(notifier);
     }
 
     /// Has another process send the notifications. A thread that waits in one cannot be killed, so it would keep this
     /// process from exiting, and the requests that it waits for from failing.
-    pub fn use_helper(&self, start: Box<StartHelper>) {
+    pub(crate) fn use_helper(&self, start: Box<StartHelper>) {
         let _ = self.start_helper.set(start);
     }
 
     /// Returns the helper process, which starts if necessary, or else the notifier.
-    pub fn sender(&self) -> Option<Arc<dyn WritebackSender>> {
+    pub(crate) fn sender(&self) -> Option<Arc<dyn WritebackSender>> {
         self.helper().or_else(|| Some(Arc::new(self.notifier.get()?.clone())))
     }
 
@@ -98,25 +98,25 @@ impl Writeback {
     }
 
     /// Whether a write-back has not finished yet.
-    pub fn is_in_flight(&self) -> bool {
+    pub(crate) fn is_in_flight(&self) -> bool {
         self.in_flight.load(Ordering::Relaxed) > 0
     }
 
     /// Writes back the dirty pages of a range and drops its cached pages. Returns whether that has finished.
-    pub fn force(&self, node: u64, range: Range<u64>) -> bool {
+    pub(crate) fn force(&self, node: u64, range: Range<u64>) -> bool {
         self.start(node, range).recv_timeout(TIMEOUT) == Ok(true)
     }
 
     /// Drops the pages of a refused write before its caller can read them. Linux has copied the bytes into them already.
     /// A page that was not cached before stays locked until the reply, so the wait may time out, but such a page is
     /// never valid.
-    pub fn drop_refused(&self, node: u64, range: Range<u64>) {
+    pub(crate) fn drop_refused(&self, node: u64, range: Range<u64>) {
         let _ = self.start(node, range).recv_timeout(REFUSAL_TIMEOUT);
     }
 
     /// Starts [`Writeback::force`] on another thread. The notification blocks until the WRITE requests that it causes
     /// are answered, so a request's thread must be free to stop waiting for it.
-    pub fn start(&self, node: u64, range: Range<u64>) -> mpsc::Receiver<bool> {
+    pub(crate) fn start(&self, node: u64, range: Range<u64>) -> mpsc::Receiver<bool> {
         let (done, finished) = mpsc::channel();
         let Some(sender) = (!range.is_empty()).then(|| self.sender()).flatten() else {
             let _ = done.send(true);
@@ -161,7 +161,7 @@ impl Writeback {
 ///
 /// `seek` answers from what the daemon has. Only ranges that it calls holes are passed to `write_back`, so cached
 /// data stays cached. If write-back fails, the rest of the file is reported as data, which is always correct.
-pub fn seek_past_dirty_pages(
+pub(crate) fn seek_past_dirty_pages(
     (offset, what): (u64, Seek),
     size: u64,
     seek: impl Fn(u64, Seek) -> Result<u64>,

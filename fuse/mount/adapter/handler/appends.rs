@@ -31,7 +31,7 @@ enum Owner {
 
 impl AppendGate {
     /// Runs an append when it is its turn. `cached_range` is its offset and length, if it comes from the first mount.
-    pub fn run<T>(&self, file: FileId, cached_range: Option<(u64, usize)>, append: impl FnOnce() -> T) -> T {
+    pub(super) fn run<T>(&self, file: FileId, cached_range: Option<(u64, usize)>, append: impl FnOnce() -> T) -> T {
         let mut reserved = self.reserved.lock();
         while let Some(&(owner, until)) = reserved.get(&file)
             && !(owner == Owner::SecondPiece && cached_range.is_some())
@@ -54,7 +54,7 @@ impl AppendGate {
 
     /// Ends the calling thread's turn, if it has one. A further mount's append must do so before it invalidates the first
     /// mount's pages, which a waiting append may have locked.
-    pub fn release(&self, file: FileId) {
+    pub(super) fn release(&self, file: FileId) {
         let mut reserved = self.reserved.lock();
         if reserved.get(&file).is_some_and(|(owner, _)| *owner == Owner::Thread(thread::current().id())) {
             reserved.remove(&file);

@@ -49,7 +49,7 @@ pub(crate) use replay::offer_replay;
 pub(crate) use saved::SavedHandler;
 use shared_group::SharedGroup;
 pub(crate) use shared_group::share_with_group;
-pub use sink::BlockingInvalidator;
+pub(crate) use sink::BlockingInvalidator;
 use state::{
     Aliases, ConnectionKind, DirtyPages, Helpers, Interrupts, Narrowing, OpenFiles, RemovedNames, Sinks, ViewCache,
 };
@@ -60,8 +60,7 @@ pub(crate) use watchers::{HeldEvents, WAKE_TIME, wake_watchers};
 
 /// The options of a mount that concern its handler.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
-pub struct HandlerOptions {
+pub(crate) struct HandlerOptions {
     /// Pages are dropped at each open, so that reads reach the daemon (`strictatime`).
     pub note_every_read: bool,
     /// Only root can use the mount, and Linux checks no permissions (`root_only`).
@@ -86,7 +85,7 @@ pub struct HandlerOptions {
 }
 
 /// The [`Handler`] of every Nexus mount.
-pub struct FuseHandler {
+pub(crate) struct FuseHandler {
     fs: Arc<dyn FileSystem>,
     view: Nodes,
     options: HandlerOptions,
@@ -125,7 +124,7 @@ pub struct FuseHandler {
 
 impl FuseHandler {
     /// Serves `fs`. `volume` is the mount's handle to the volume below `fs`, which reports changes made elsewhere.
-    pub fn new(
+    pub(crate) fn new(
         fs: Arc<dyn FileSystem>,
         volume: Option<Arc<NexusFs>>,
         view: View,
@@ -184,7 +183,7 @@ impl FuseHandler {
     }
 
     /// Sets the channel for invalidations, once the session has started.
-    pub fn connect(&self, notifier: Notifier) {
+    pub(crate) fn connect(&self, notifier: Notifier) {
         self.interrupts.connect(notifier.clone());
         self.dirty_pages.connect(notifier.clone());
         self.invalidator.set_notifier(notifier);
@@ -207,18 +206,18 @@ impl FuseHandler {
     /// - `ATOMIC_O_TRUNC`: Linux would have a running program truncated before it returns ETXTBSY.
     /// - The writeback cache, unless the mount asks for it: an acknowledged write must survive SIGKILL.
     /// - Locks, on a plain mount: it sees no RELEASE, so it could not free them.
-    pub fn settings(&self) -> Settings {
+    pub(crate) fn settings(&self) -> Settings {
         self.kind.settings(&self.options)
     }
 
     /// A name in the mount's root that consists of this prefix and a [`FileId`] resolves to that regular file. It lets
     /// a helper process open a file whose path it does not know.
-    pub fn alias_prefix(&self) -> &str {
+    pub(crate) fn alias_prefix(&self) -> &str {
         self.aliases.prefix()
     }
 
     /// Whether a file or directory of a zone or attached bucket is open through this connection.
-    pub fn has_open_files_in(&self, index: ZoneIndex) -> bool {
+    pub(crate) fn has_open_files_in(&self, index: ZoneIndex) -> bool {
         self.open_files.has_any_in(index)
     }
 

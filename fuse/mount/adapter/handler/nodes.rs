@@ -34,26 +34,26 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    pub fn new(view: View, salt: u64, connection_key: u64, router: Option<Arc<VfsRouter>>) -> Nodes {
+    pub(super) fn new(view: View, salt: u64, connection_key: u64, router: Option<Arc<VfsRouter>>) -> Nodes {
         Nodes { view, salt: AtomicU64::new(salt), connection_key, router }
     }
 
-    pub fn salt(&self) -> u64 {
+    pub(super) fn salt(&self) -> u64 {
         self.salt.load(Ordering::Relaxed)
     }
 
     /// The file of a node id.
-    pub fn node(&self, fuse_id: u64) -> FileId {
+    pub(super) fn node(&self, fuse_id: u64) -> FileId {
         self.view.node(self.keyed(self.salted(fuse_id)))
     }
 
     /// The node id of a file.
-    pub fn fuse_id(&self, file: FileId) -> u64 {
+    pub(super) fn fuse_id(&self, file: FileId) -> u64 {
         self.salted(self.keyed(self.view.fuse_id(file)))
     }
 
     /// The identity of the snapshot or branch that a file is in.
-    pub fn identity(&self, file: FileId) -> Option<ViewIdentity> {
+    pub(super) fn identity(&self, file: FileId) -> Option<ViewIdentity> {
         self.router.as_ref()?.view_identity(file.zone())
     }
 

@@ -46,7 +46,7 @@ struct SavedHandle {
 
 impl SavedHandler {
     /// Fails if an open file could not be restored as it is.
-    pub fn check(handler: &FuseHandler) -> std::result::Result<(), &'static str> {
+    pub(crate) fn check(handler: &FuseHandler) -> std::result::Result<(), &'static str> {
         for (handle, OpenFile { file, flags, .. }) in handler.open_files.all() {
             if file.zone() == SKILLS_INDEX {
                 return Err("a file of a skill is open");
@@ -68,7 +68,7 @@ impl SavedHandler {
     }
 
     /// Sends the queued invalidations of a paused connection, and returns its state.
-    pub fn of(handler: &FuseHandler) -> SavedHandler {
+    pub(crate) fn of(handler: &FuseHandler) -> SavedHandler {
         handler.invalidator.send_queued();
         handler.await_leases();
         let save = |(handle, OpenFile { file, flags, is_dir })| SavedHandle {
@@ -96,7 +96,7 @@ impl SavedHandler {
     }
 
     /// Gives a new handler the references and open files of the old one.
-    pub fn restore(self, handler: &FuseHandler) -> Result<()> {
+    pub(crate) fn restore(self, handler: &FuseHandler) -> Result<()> {
         self.lookups.into_iter().for_each(|(node, count)| handler.lookups.set(node, count));
         self.zones.into_iter().for_each(|zone| drop(handler.sink(zone)));
         handler.interrupts.restore(self.interrupts);
@@ -118,7 +118,7 @@ impl SavedHandler {
     }
 
     /// Invalidates what Linux has cached of replicated zones, whose changes no process has reported in between.
-    pub fn invalidate_zones(handler: &Arc<FuseHandler>) {
+    pub(crate) fn invalidate_zones(handler: &Arc<FuseHandler>) {
         if handler.kind.is_plain() {
             return;
         }

@@ -65,7 +65,7 @@ pub(super) fn address(reply: &mut Reply, member: u32) {
 }
 
 impl SharedGroup {
-    pub fn present(&self, attr: &mut Attr) {
+    pub(super) fn present(&self, attr: &mut Attr) {
         if let Some(first) = self.first_member.get() {
             attr.uid = *first;
         }
@@ -76,7 +76,7 @@ impl SharedGroup {
 
     /// The root is not cached, so that a new member's first path brings a request. The commonest pod, whose user has the
     /// group's number, is spared that cost: there, a second member is noticed when it opens a file or is refused.
-    pub fn may_cache(&self, is_root: bool) -> bool {
+    pub(super) fn may_cache(&self, is_root: bool) -> bool {
         !self.has_several_members.load(Ordering::SeqCst) && (!is_root || self.first_member.get() == Some(&self.gid))
     }
 }

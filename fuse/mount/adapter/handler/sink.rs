@@ -23,7 +23,7 @@ use crate::adapter::patch::{self, Progress};
 ///
 /// A thread that waits there cannot be killed, and the lock's holder may be waiting for the daemon. A killed daemon
 /// would then never exit, so another process should send them. Each call returns once Linux has dropped its cache.
-pub trait BlockingInvalidator: Send + Sync {
+pub(crate) trait BlockingInvalidator: Send + Sync {
     /// Drops a range of a node's pages. A directory's pages hold its listing.
     fn pages(&self, node: u64, range: Range<u64>);
 
@@ -52,7 +52,7 @@ pub trait BlockingInvalidator: Send + Sync {
 }
 
 /// The [`InvalidationSink`] of one zone in one connection.
-pub struct ZoneSink {
+pub(crate) struct ZoneSink {
     handler: Weak<FuseHandler>,
     pub(super) zone: ZoneIndex,
     is_local: bool,
@@ -61,7 +61,7 @@ pub struct ZoneSink {
 
 impl ZoneSink {
     /// Whether another connection of this node serves the zone too.
-    pub fn is_shared(&self) -> bool {
+    pub(super) fn is_shared(&self) -> bool {
         self.is_shared.load(Ordering::SeqCst)
     }
 
@@ -93,12 +93,12 @@ impl FuseHandler {
     }
 
     /// Sets who sends blocking invalidations. Without one, the thread that made the change does.
-    pub fn set_blocking_invalidator(&self, invalidator: Option<Arc<dyn BlockingInvalidator>>) {
+    pub(crate) fn set_blocking_invalidator(&self, invalidator: Option<Arc<dyn BlockingInvalidator>>) {
         self.helpers.set_standing(invalidator);
     }
 
     /// Drops a cached name, because a zone or bucket was mounted on it or unmounted from it.
-    pub fn invalidate_mount_point(&self, dir: FileId, name: &[u8]) {
+    pub(crate) fn invalidate_mount_point(&self, dir: FileId, name: &[u8]) {
         self.invalidator.unnamed(self.view.fuse_id(dir), name);
     }
 

@@ -25,18 +25,18 @@ pub(super) struct WritebackCache {
 }
 
 impl WritebackCache {
-    pub fn add_writer(&self, handle: Handle, node: u64) {
+    pub(super) fn add_writer(&self, handle: Handle, node: u64) {
         self.writers.lock().insert(handle, node);
     }
 
-    pub fn release(&self, handle: Handle) {
+    pub(super) fn release(&self, handle: Handle) {
         if self.writers.lock().remove(&handle).is_some() {
             self.released.notify_all();
         }
     }
 
     /// Waits briefly until a file has no writer. Returns whether it has none.
-    pub fn await_no_writers(&self, node: u64) -> bool {
+    pub(super) fn await_no_writers(&self, node: u64) -> bool {
         let has_writer = |writers: &mut HashMap<Handle, u64>| writers.values().any(|written| *written == node);
         !self.released.wait_while_for(&mut self.writers.lock(), has_writer, RELEASE_TIMEOUT).timed_out()
     }

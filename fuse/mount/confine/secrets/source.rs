@@ -130,7 +130,7 @@ struct CachedOutput {
 }
 
 impl Reader {
-    pub fn new(name: &str, source: SecretSource) -> Reader {
+    pub(super) fn new(name: &str, source: SecretSource) -> Reader {
         Reader { name: name.to_owned(), source, output: Mutex::default() }
     }
 

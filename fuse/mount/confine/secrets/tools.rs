@@ -9,7 +9,7 @@ use nexus_sandbox::{FileCopy, Sandbox};
 use nexus_services::api::{AllowedPush, SecretRules};
 
 /// All that the user trusts, and the relay's authority.
-pub const BUNDLE: &str = "/run/nexus-trust/bundle.pem";
+pub(super) const BUNDLE: &str = "/run/nexus-trust/bundle.pem";
 /// For programs that bring their own certificates.
 const ALWAYS_SET: [&str; 7] = [
     "SSL_CERT_FILE",
@@ -66,7 +66,7 @@ fn bundle_files(sandbox: &Sandbox) -> Vec<FileCopy> {
 }
 
 /// Where the certificates are that the relay trusts.
-pub fn root_paths(sandbox: &Sandbox) -> BTreeSet<PathBuf> {
+pub(super) fn root_paths(sandbox: &Sandbox) -> BTreeSet<PathBuf> {
     let variables = ALWAYS_SET.iter().chain(&REPLACED_IF_SET).filter_map(|name| sandbox.env.get(OsStr::new(name)));
     let mut files: BTreeSet<_> = variables.map(PathBuf::from).collect();
     files.extend(SYSTEM_BUNDLES.map(PathBuf::from));
@@ -77,7 +77,7 @@ pub fn root_paths(sandbox: &Sandbox) -> BTreeSet<PathBuf> {
     files
 }
 
-pub fn trust(sandbox: &mut Sandbox, roots: &Roots, authority_pem: &str) {
+pub(super) fn trust(sandbox: &mut Sandbox, roots: &Roots, authority_pem: &str) {
     sandbox.copies.push(FileCopy { path: BUNDLE.into(), content: (roots.to_pem() + authority_pem).into_bytes() });
     for mut bundle in bundle_files(sandbox) {
         bundle.content.push(b'\n');
@@ -93,7 +93,7 @@ pub fn trust(sandbox: &mut Sandbox, roots: &Roots, authority_pem: &str) {
 }
 
 /// Only this variable reaches every JVM, including those that a build tool downloads or starts.
-pub fn trust_in_java(sandbox: &mut Sandbox, roots: &Roots, interceptor: &Interceptor) {
+pub(super) fn trust_in_java(sandbox: &mut Sandbox, roots: &Roots, interceptor: &Interceptor) {
     let content = interceptor.java_trust_store(roots, &java_stores(sandbox));
     sandbox.copies.push(FileCopy { path: JAVA_STORE.into(), content });
     // The last option counts, so a store that the user has named stays.
@@ -124,7 +124,7 @@ fn java_stores(sandbox: &Sandbox) -> Vec<Vec<u8>> {
 }
 
 /// This only makes git work. The relay enforces the rules, whatever git's settings are.
-pub fn configure_git(sandbox: &mut Sandbox, rules: &SecretRules) {
+pub(super) fn configure_git(sandbox: &mut Sandbox, rules: &SecretRules) {
     let mut settings = Vec::new();
     for (name, hosts) in &rules.hosts {
         let password = SecretRules::stand_in(name);

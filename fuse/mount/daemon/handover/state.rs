@@ -42,7 +42,7 @@ pub(super) struct State {
 }
 
 impl State {
-    pub fn descriptors(&self) -> Vec<Descriptor> {
+    pub(super) fn descriptors(&self) -> Vec<Descriptor> {
         let mounts = self.mounts.iter().map(|mount| &mount.connection);
         let zones = self.zones.iter().map(|(_, connection)| connection);
         let buckets = self.buckets.iter().map(|(_, connection)| connection);

@@ -46,7 +46,7 @@ pub(in crate::daemon) struct Takeover {
 impl Takeover {
     /// Receives the previous daemon's state, opens the volume, and adopts the mounts, which stay paused. Updates `plan`
     /// to log where that daemon did.
-    pub fn begin(plan: &mut Plan) -> Result<(Takeover, Opened), Failure> {
+    pub(crate) fn begin(plan: &mut Plan) -> Result<(Takeover, Opened), Failure> {
         let connect = || program::parent_socket().and_then(|parent| Ok((program::receive::<Offer>(&parent)?, parent)));
         let (offer, parent) = connect().map_err(|error| Failure::System("reach the previous daemon", error))?;
         let is_fallback = offer.failure.is_some();
@@ -77,7 +77,7 @@ impl Takeover {
     }
 
     /// Like [`Takeover::require`], but the old binary goes on without the value, because nothing comes after it.
-    pub fn want<T>(&mut self, result: Result<T, impl Display>) -> Option<T> {
+    pub(crate) fn want<T>(&mut self, result: Result<T, impl Display>) -> Option<T> {
         match result {
             Err(problem) if self.is_fallback => {
                 tracing::error!("{problem}");
@@ -188,14 +188,14 @@ impl Takeover {
     }
 
     /// Keeps the previous daemon's clients waiting until their sessions are back. Call it before any socket is served.
-    pub fn expect_clients(&mut self, running: &Running<'_>) {
+    pub(crate) fn expect_clients(&mut self, running: &Running<'_>) {
         if !self.sessions.is_empty() {
             self.want(running.server.clients().expect_sessions());
         }
     }
 
     /// Reports that the daemon is ready, waits for the confirmation, and serves the mounts.
-    pub fn finish(self, running: &Running<'_>, before_serving: impl FnOnce()) {
+    pub(crate) fn finish(self, running: &Running<'_>, before_serving: impl FnOnce()) {
         let Running { volume, mounts, server, .. } = running;
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let warnings = self.warnings.clone();

@@ -82,7 +82,12 @@ pub(crate) struct Changing<'a> {
 
 impl BranchMounts {
     /// For the volume whose first mount has `source` and `options`.
-    pub fn new(volume: Arc<Volume>, set: Arc<MountSet>, source: &str, options: &MountOptions) -> Arc<BranchMounts> {
+    pub(super) fn new(
+        volume: Arc<Volume>,
+        set: Arc<MountSet>,
+        source: &str,
+        options: &MountOptions,
+    ) -> Arc<BranchMounts> {
         let MountOptions { root_only, max_read, transport, .. } = *options;
         Arc::new(BranchMounts {
             volume,
@@ -96,47 +101,47 @@ impl BranchMounts {
     }
 
     /// Waits for the right to mount and unmount.
-    pub fn change(self: &Arc<Self>) -> Changing<'_> {
+    pub(crate) fn change(self: &Arc<Self>) -> Changing<'_> {
         Changing { branches: self, _guard: self.changing.lock() }
     }
 
     /// Applies a remount of the volume's first mount to the branches that are mounted from now on.
-    pub fn inherit(&self, change: &MountOptions) {
+    pub(crate) fn inherit(&self, change: &MountOptions) {
         let mut options = self.options.lock();
         *options = options.remounted(change);
     }
 
     /// The entries of the mounted branches in the mount table, by name. Renaming a directory moves the mounts below it,
     /// so only the table knows where they are.
-    pub fn entries(&self) -> BTreeMap<String, Entry> {
+    pub(crate) fn entries(&self) -> BTreeMap<String, Entry> {
         let mounts = self.state.lock().mounts.clone();
         let table = if mounts.is_empty() { Vec::new() } else { table::mounts().unwrap_or_default() };
         mounts.into_iter().filter_map(|(name, mount)| Some((name, mount.entries(&table).next()?.clone()))).collect()
     }
 
     /// The file with this inode number, if `device` is a branch mount.
-    pub fn node(&self, device: (u32, u32), inode: u64) -> Option<FileId> {
+    pub(super) fn node(&self, device: (u32, u32), inode: u64) -> Option<FileId> {
         let state = self.state.lock();
         let mount = state.mounts.values().find(|mount| mount.mounted.device() == device && mount.mounted.is_served());
         mount.map(|mount| mount.mounted.node(inode))
     }
 
     /// The handler of the branch at `index`, if it is mounted.
-    pub fn handler(&self, index: ZoneIndex) -> Option<Arc<FuseHandler>> {
+    pub(super) fn handler(&self, index: ZoneIndex) -> Option<Arc<FuseHandler>> {
         self.state.lock().mounts.values().find(|mount| mount.root.zone() == index)?.mounted.handler()
     }
 
     /// The directories of the volume on which branches are mounted.
-    pub fn covered(&self) -> Vec<FileId> {
+    pub(super) fn covered(&self) -> Vec<FileId> {
         self.state.lock().mounts.values().filter_map(|mount| Some(mount.covered.as_ref()?.0)).collect()
     }
 
-    pub fn connections(&self) -> Vec<Connection> {
+    pub(crate) fn connections(&self) -> Vec<Connection> {
         self.state.lock().mounts.values().filter_map(|mount| mount.mounted.connection()).collect()
     }
 
     /// Returns the state of the mounts, which must be paused.
-    pub fn save(&self) -> Vec<SavedBranch> {
+    pub(crate) fn save(&self) -> Vec<SavedBranch> {
         let save = |(name, mount): (&String, &Arc<BranchMount>)| {
             let covered = mount.covered.as_ref().map(|(dir, _)| *dir);
             let settings = mount.fs.handover().save_mount();
@@ -146,7 +151,7 @@ impl BranchMounts {
     }
 
     /// Detaches all branches, even those in use, and refuses to mount any more.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.state.lock().is_closed = true;
         for entry in self.entries().values().rev() {
             if let Err(error) = mounting::unmount(&entry.target, Unmount::Lazy) {
@@ -156,12 +161,12 @@ impl BranchMounts {
     }
 
     /// Waits until no branch is served any more.
-    pub fn wait_until_all_ended(&self) {
+    pub(super) fn wait_until_all_ended(&self) {
         self.ended.wait_while(&mut self.state.lock(), |state| !state.mounts.is_empty());
     }
 
     /// Whether programs may still have files of a branch open.
-    pub fn is_any_served(&self) -> bool {
+    pub(crate) fn is_any_served(&self) -> bool {
         !self.state.lock().mounts.is_empty()
     }
 
@@ -291,7 +296,7 @@ impl BranchMounter for Changing<'_> {
 
 impl Changing<'_> {
     /// Adds a mount of the previous daemon. It stays paused.
-    pub fn adopt(&self, saved: SavedBranch) -> CodedResult<()> {
+    pub(crate) fn adopt(&self, saved: SavedBranch) -> CodedResult<()> {
         let name = saved.name.clone();
         let point = saved.connection.target.0.clone();
         let branch = self.branches.volume.snapshots().open_branch(&name)?;

@@ -33,7 +33,7 @@ impl HistoryCaches {
     }
 
     /// Has Linux send the changes to all zones that it has cached.
-    pub fn write_back_zones(&self) -> Result<(), WriteBackError> {
+    pub(crate) fn write_back_zones(&self) -> Result<(), WriteBackError> {
         let mut handlers = self.set.handlers();
         for (index, _) in self.volume.fs().router().zones() {
             handlers.extend(nested::handlers(&self.zones, index));

@@ -58,7 +58,7 @@ pub(super) struct Remount {
 
 impl Mounts {
     /// Takes over a set whose first mount has `options`, or that is mountless. Zones and buckets are not mounted yet.
-    pub fn new(
+    pub(super) fn new(
         volume: &Arc<Volume>,
         set: Arc<MountSet>,
         first: Option<FirstMount<'_>>,
@@ -94,7 +94,7 @@ impl Mounts {
     }
 
     /// The connections of runs, branches, buckets, zones and mounts. The first mount comes last: requests of the others wait for it.
-    pub fn connections(&self) -> Vec<Connection> {
+    pub(super) fn connections(&self) -> Vec<Connection> {
         let mut all = self.set.run_connections();
         all.extend(self.branches.connections());
         all.extend(nested::bucket_connections(&self.attachments).into_iter().map(|(_, connection)| connection));
@@ -104,7 +104,7 @@ impl Mounts {
     }
 
     /// Remembers a remount for the daemon that follows a restart.
-    pub fn record_remount(&self, mount: &VolumeMount, options: &str) {
+    pub(super) fn record_remount(&self, mount: &VolumeMount, options: &str) {
         let new = Remount { options: options.to_owned(), is_plain: !mount.has_mount_table };
         let mut all = self.remounts.lock();
         all.retain(|earlier| *earlier != new);
@@ -113,14 +113,20 @@ impl Mounts {
     }
 
     /// The mount at `target`, or the oldest one.
-    pub fn find(&self, target: Option<&Path>) -> CodedResult<Arc<VolumeMount>> {
+    pub(super) fn find(&self, target: Option<&Path>) -> CodedResult<Arc<VolumeMount>> {
         let found =
             self.set.all().into_iter().find(|mount| target.is_none_or(|target| mount.mounted.target() == target));
         found.ok_or_else(|| error!(NotMounted, "the volume is not mounted there"))
     }
 
     /// Mounts the volume once more, or a view of it. Returns the resolved mount point.
-    pub fn add(self: &Arc<Self>, target: &Path, source: &str, text: &str, view: Option<&View>) -> CodedResult<PathBuf> {
+    pub(super) fn add(
+        self: &Arc<Self>,
+        target: &Path,
+        source: &str,
+        text: &str,
+        view: Option<&View>,
+    ) -> CodedResult<PathBuf> {
         let mut options = MountOptions::parse(text)?;
         if let Some(name) = options.conflict_with(&self.first_options) {
             return Err(error!(
@@ -154,7 +160,7 @@ impl Mounts {
 
     /// Records a mount in the data directory, and starts a thread that waits for its end. The end of the last mount
     /// is reported as [`Event::Ended`].
-    pub fn watch(self: &Arc<Self>, mount: Arc<VolumeMount>) -> std::io::Result<()> {
+    pub(super) fn watch(self: &Arc<Self>, mount: Arc<VolumeMount>) -> std::io::Result<()> {
         self.record();
         let mounts = Arc::downgrade(self);
         let wait = move || {
@@ -200,7 +206,7 @@ impl Mounts {
     }
 
     /// Detaches the zones and buckets that are mounted inside the plain mount, even if they are in use.
-    pub fn unmount_nested(&self) {
+    pub(super) fn unmount_nested(&self) {
         for result in [self.attachments.suspend(Unmount::Lazy), self.zones.suspend(Unmount::Lazy)] {
             if let Err(problem) = result {
                 tracing::warn!("{problem}");
@@ -209,7 +215,7 @@ impl Mounts {
     }
 
     /// Unmounts everything, newest first. A mount that is in use is synced and detached.
-    pub fn unmount_all(&self) {
+    pub(super) fn unmount_all(&self) {
         for entry in self.branches.entries().values() {
             flush(&entry.target);
         }
@@ -227,7 +233,7 @@ impl Mounts {
     }
 
     /// Saves the writes that Linux has cached for open files, before the daemon exits.
-    pub fn write_back(&self) {
+    pub(super) fn write_back(&self) {
         if let Err(problem) = self.set.write_back() {
             tracing::warn!("{problem}");
         }

@@ -4,7 +4,7 @@ mod supervise;
 
 pub use self::supervise::supervise;
 pub(crate) use self::supervise::{Daemons, keep_running};
-pub use super::events::RestartRequest;
+pub(crate) use super::events::RestartRequest;
 use super::failure::Failure;
 use super::handover::Takeover;
 pub(crate) use super::mounts::recover::check_still_wanted;

@@ -18,7 +18,7 @@ use nexus_control::TracedRequest;
 const PROCESS_TTL: Duration = Duration::from_millis(5);
 
 /// The mount that a request came through.
-pub struct Origin {
+pub(crate) struct Origin {
     /// The mount point.
     pub target: PathBuf,
     /// The directory that is mounted.
@@ -30,7 +30,7 @@ pub struct Origin {
 }
 
 /// A request and its outcome.
-pub struct Event {
+pub(crate) struct Event {
     pub(super) origin: Arc<Origin>,
     time: SystemTime,
     opcode: u32,
@@ -49,7 +49,7 @@ pub struct Event {
 
 impl Event {
     /// Call it before replying, while the caller still waits and so exists.
-    pub fn new(origin: Arc<Origin>, header: &Header, file: FileId) -> Event {
+    pub(crate) fn new(origin: Arc<Origin>, header: &Header, file: FileId) -> Event {
         let process = match origin.is_sandboxed {
             true => Arc::new(Process { pid: header.pid, name: "(sandbox)".to_owned() }),
             false => Process::of_thread(header.pid),

@@ -1,6 +1,6 @@
 //! Serves `trace` and `top`.
 //!
-//! The thread of a request only puts an [`Event`] into each watcher's queue. The watcher's own thread finds the paths,
+//! The thread of a request only puts an `Event` into each watcher's queue. The watcher's own thread finds the paths,
 //! adds up and sends.
 
 mod event;
@@ -16,10 +16,10 @@ use nexus_control::{Parts, Reply, TopOrder, TracedRequest};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::NexusFs;
 
-pub use event::{Event, Origin};
+pub(crate) use event::{Event, Origin};
 use paths::Paths;
 use queue::Subscription;
-pub use queue::WATCHERS;
+pub(crate) use queue::WATCHERS;
 use tally::Tally;
 
 /// The intervals of `top`, in milliseconds.
@@ -34,7 +34,7 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 const BATCH: usize = 1024;
 
 /// One client's view of the requests.
-pub struct Watcher<'a> {
+pub(crate) struct Watcher<'a> {
     subscription: Subscription<'static>,
     paths: Paths,
     is_over: &'a dyn Fn() -> bool,
@@ -42,12 +42,12 @@ pub struct Watcher<'a> {
 
 impl<'a> Watcher<'a> {
     /// Starts to watch the mounts of `fs`, until `is_over` or until the client is gone.
-    pub fn start(fs: Arc<NexusFs>, is_over: &'a dyn Fn() -> bool) -> CodedResult<Watcher<'a>> {
+    pub(crate) fn start(fs: Arc<NexusFs>, is_over: &'a dyn Fn() -> bool) -> CodedResult<Watcher<'a>> {
         Ok(Watcher { subscription: WATCHERS.subscribe()?, paths: Paths::new(fs), is_over })
     }
 
     /// Sends each request. The first part is empty, and tells the client that nothing is missed from now on.
-    pub fn trace(mut self, parts: &mut Parts<'_>) -> CodedResult<Reply> {
+    pub(crate) fn trace(mut self, parts: &mut Parts<'_>) -> CodedResult<Reply> {
         parts(Reply::Trace { requests: Vec::new(), lost: 0 })?;
         let mut sent = Instant::now();
         loop {
@@ -63,7 +63,13 @@ impl<'a> Watcher<'a> {
     }
 
     /// Sends a report for each interval. [`Reply::Done`] is the first part, and the heartbeat.
-    pub fn top(mut self, interval_ms: u64, rows: u64, order: TopOrder, parts: &mut Parts<'_>) -> CodedResult<Reply> {
+    pub(crate) fn top(
+        mut self,
+        interval_ms: u64,
+        rows: u64,
+        order: TopOrder,
+        parts: &mut Parts<'_>,
+    ) -> CodedResult<Reply> {
         if !INTERVALS_MS.contains(&interval_ms) || !ROWS.contains(&rows) {
             return Err(error!(
                 InvalidInput,

@@ -58,19 +58,19 @@ pub(super) struct Paths {
 }
 
 impl Paths {
-    pub fn new(fs: Arc<NexusFs>) -> Paths {
+    pub(super) fn new(fs: Arc<NexusFs>) -> Paths {
         let (places, files, since) = (HashMap::new(), HashMap::new(), Instant::now());
         Paths { fs, places, files, since, entries_left: SEARCH_ENTRIES, descriptors_left: SEARCH_DESCRIPTORS }
     }
 
     /// Forgets all names.
-    pub fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.places.clear();
         self.files.clear();
     }
 
     /// The path of `file`, or of `name` in it, in the mount that `event` came through.
-    pub fn path(&mut self, event: &Event, mut file: FileId, name: Option<&[u8]>) -> String {
+    pub(super) fn path(&mut self, event: &Event, mut file: FileId, name: Option<&[u8]>) -> String {
         if self.since.elapsed() > NAME_TTL {
             *self = Paths::new(self.fs.clone());
         } else if self.places.len().max(self.files.len()) > MAX_NAMES {
@@ -101,7 +101,7 @@ impl Paths {
     }
 
     /// Notes what an event shows about names.
-    pub fn learn(&mut self, event: &Event) {
+    pub(super) fn learn(&mut self, event: &Event) {
         let Some(name) = event.name.as_deref().filter(|_| event.outcome.error.is_none()) else { return };
         // The helper process looks files up by aliases.
         if name == b"." || name == b".." || name.starts_with(b".nexus-") {

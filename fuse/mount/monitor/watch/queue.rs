@@ -16,9 +16,9 @@ const MAX_WATCHERS: usize = 8;
 const QUEUE_EVENTS: usize = 16_384;
 
 /// The watchers of this process.
-pub static WATCHERS: Watchers = Watchers::new();
+pub(crate) static WATCHERS: Watchers = Watchers::new();
 
-pub struct Watchers {
+pub(crate) struct Watchers {
     /// Whether `queues` has any.
     any: AtomicBool,
     queues: RwLock<Vec<Arc<Queue>>>,
@@ -43,11 +43,11 @@ impl Watchers {
 
     /// Whether somebody watches. This is all that a request pays while nobody does.
     #[inline]
-    pub fn any(&self) -> bool {
+    pub(crate) fn any(&self) -> bool {
         self.any.load(Relaxed)
     }
 
-    pub fn publish(&self, event: &Arc<Event>) {
+    pub(crate) fn publish(&self, event: &Arc<Event>) {
         for queue in self.queues.read().iter() {
             if queue.sender.try_send(event.clone()).is_err() {
                 queue.lost.fetch_add(1, Relaxed);
@@ -70,7 +70,7 @@ impl Watchers {
 
 impl Subscription<'_> {
     /// Takes up to `limit` events, and the number of those that were lost since the last call.
-    pub fn take(&self, limit: usize) -> (Vec<Arc<Event>>, u64) {
+    pub(super) fn take(&self, limit: usize) -> (Vec<Arc<Event>>, u64) {
         (self.receiver.try_iter().take(limit).collect(), self.queue.lost.swap(0, Relaxed))
     }
 }

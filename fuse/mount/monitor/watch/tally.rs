@@ -22,7 +22,7 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    pub fn add(&mut self, requests: &[TracedRequest], lost: u64) {
+    pub(super) fn add(&mut self, requests: &[TracedRequest], lost: u64) {
         self.lost += lost;
         for request in requests {
             count(&mut self.total, request);
@@ -33,7 +33,7 @@ impl Tally {
         }
     }
 
-    pub fn into_report(self, interval: Duration, rows: usize, order: TopOrder) -> TopReport {
+    pub(super) fn into_report(self, interval: Duration, rows: usize, order: TopOrder) -> TopReport {
         let in_flight = COUNTERS.read().into_iter().map(|(name, counters)| (name, counters.in_flight));
         TopReport {
             interval_us: interval.as_micros() as u64,

@@ -75,13 +75,13 @@ impl Helper {
         Some(Arc::new(helper))
     }
 
-    pub fn save(&self) -> io::Result<SavedHelper> {
+    pub(crate) fn save(&self) -> io::Result<SavedHelper> {
         let holders = self.holders.lock().clone();
         let (socket, last_request) = &*self.socket.lock();
         Ok(SavedHelper { socket: Descriptor::new(socket.try_clone()?), last_request: *last_request, holders })
     }
 
-    pub fn adopt(saved: SavedHelper, notifier: Notifier) -> io::Result<Helper> {
+    pub(crate) fn adopt(saved: SavedHelper, notifier: Notifier) -> io::Result<Helper> {
         let helper = Helper::connect(saved.socket.duplicate()?, None, notifier)?;
         helper.socket.lock().1 = saved.last_request;
         *helper.holders.lock() = saved.holders;
@@ -136,7 +136,7 @@ impl Helper {
     }
 
     /// Says for each path below the mount point whether it is open for writing. While the helper is only slow, all are.
-    pub fn has_writers(&self, paths: Vec<std::ffi::OsString>) -> Vec<Option<bool>> {
+    pub(crate) fn has_writers(&self, paths: Vec<std::ffi::OsString>) -> Vec<Option<bool>> {
         let count = paths.len();
         match self.call(&Request::HasWriters(paths)) {
             Some(Response::Writers(answers)) => answers,
@@ -144,7 +144,7 @@ impl Helper {
         }
     }
 
-    pub fn has_exited(&self) -> bool {
+    pub(crate) fn has_exited(&self) -> bool {
         self.waiters.lock().is_none()
     }
 

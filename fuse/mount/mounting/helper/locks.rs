@@ -26,11 +26,11 @@ pub(super) struct MirroredLocks {
 }
 
 impl MirroredLocks {
-    pub fn new(target: Arc<Target>) -> MirroredLocks {
+    pub(super) fn new(target: Arc<Target>) -> MirroredLocks {
         MirroredLocks { target, files: HashMap::new() }
     }
 
-    pub fn execute(&mut self, request: &Request) -> Response {
+    pub(super) fn execute(&mut self, request: &Request) -> Response {
         let result = match request {
             Request::TryLock { file, lock } => self.try_lock(*file, lock),
             Request::Unlock { file, range, is_last } => self.unlock(*file, range, *is_last),

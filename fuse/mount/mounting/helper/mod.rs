@@ -57,7 +57,7 @@ pub(super) struct Target {
 
 impl Target {
     /// The target for a connection that another process has mounted. Before Linux 6.16, its device number is unknown.
-    pub fn foreign(device: &impl std::os::fd::AsRawFd) -> Target {
+    pub(super) fn foreign(device: &impl std::os::fd::AsRawFd) -> Target {
         let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", device.as_raw_fd())).unwrap_or_default();
         let minor = info.lines().find_map(|line| line.strip_prefix("fuse_connection:")?.trim().parse().ok());
         Target { path: "".into(), device: (0, minor.unwrap_or(0)), alias_prefix: String::new(), can_expire: false }

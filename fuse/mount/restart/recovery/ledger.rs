@@ -16,7 +16,7 @@ use nexus_server::mountinfo as table;
 
 /// Follows the mounts of one daemon after another. Dropping it lets the connections that it holds die.
 #[derive(Default)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     /// Oldest first.
     mounts: Arc<Mutex<Vec<Listed>>>,
     /// The socket to the current daemon, and the thread that serves it.
@@ -32,7 +32,7 @@ struct Listed {
 
 impl Ledger {
     /// Returns the standard input for the next daemon.
-    pub fn connect(&mut self) -> io::Result<OwnedFd> {
+    pub(crate) fn connect(&mut self) -> io::Result<OwnedFd> {
         let (ours, theirs) =
             rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let ours = UnixStream::from(ours);
@@ -45,7 +45,7 @@ impl Ledger {
 
     /// Reads the last messages of a daemon that has exited, and keeps the mounts that it has left behind and that nobody
     /// has unmounted since.
-    pub fn update(&mut self) {
+    pub(crate) fn update(&mut self) {
         if let Some((socket, thread)) = self.listener.take() {
             let _ = socket.shutdown(Shutdown::Both);
             // A panic of the thread has been logged, and the list is valid as far as it got.
@@ -68,17 +68,17 @@ impl Ledger {
     }
 
     /// The mounts, oldest first.
-    pub fn records(&self) -> Vec<MountRecord> {
+    pub(crate) fn records(&self) -> Vec<MountRecord> {
         self.mounts.lock().iter().map(|listed| listed.record.clone()).collect()
     }
 
     /// The oldest mount that a daemon can start with.
-    pub fn first(&self) -> Option<MountRecord> {
+    pub(crate) fn first(&self) -> Option<MountRecord> {
         self.records().into_iter().find(|record| record.shown == Shown::Volume)
     }
 
     /// Lets the connection of a mount die.
-    pub fn release(&self, device: (u32, u32)) {
+    pub(crate) fn release(&self, device: (u32, u32)) {
         for listed in self.mounts.lock().iter_mut().filter(|listed| listed.record.device == device) {
             listed.connection = None;
         }

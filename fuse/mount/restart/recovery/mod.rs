@@ -4,7 +4,7 @@
 //! that crashed, and then reports its own. Where a dead mount cannot be replaced in one step, the supervisor also holds a
 //! descriptor of the mount's connection, so that this never dies and the next daemon can go on serving it.
 
-pub mod ledger;
+pub(crate) mod ledger;
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -23,7 +23,7 @@ const MAX_MESSAGE_BYTES: usize = 128 << 10;
 
 /// What a mount shows.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Shown {
+pub(crate) enum Shown {
     Volume,
     /// The view of this principal.
     View(String),
@@ -33,7 +33,7 @@ pub enum Shown {
 
 /// All that is needed to make a mount again. Zones and buckets have none, because the volume knows them.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct MountRecord {
+pub(crate) struct MountRecord {
     pub target: RawPath,
     pub device: (u32, u32),
     pub source: String,
@@ -46,14 +46,14 @@ pub struct MountRecord {
 
 impl MountRecord {
     /// Its entry in the mount table, if it is still there. Bind mounts of it come later in the table.
-    pub fn find_in<'a>(&self, table: &'a [Entry]) -> Option<&'a Entry> {
+    pub(crate) fn find_in<'a>(&self, table: &'a [Entry]) -> Option<&'a Entry> {
         table
             .iter()
             .find(|entry| entry.is_ours_or_remote() && entry.device == self.device && entry.source == self.source)
     }
 
     /// Whether its mount point is inside another mount. It is detached when that is replaced.
-    pub fn is_inside(&self, outer: &MountRecord) -> bool {
+    pub(crate) fn is_inside(&self, outer: &MountRecord) -> bool {
         self.target != outer.target && self.target.0.starts_with(&outer.target.0)
     }
 }

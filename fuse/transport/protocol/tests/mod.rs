@@ -6,7 +6,7 @@ mod operation;
 use crate::abi::IN_HEADER;
 
 /// Builds a request for `node` with unique id 99, uid 1000, gid 1001 and pid 4242.
-pub fn message(opcode: u32, node: u64, arguments: &[u8]) -> Vec<u8> {
+pub(crate) fn message(opcode: u32, node: u64, arguments: &[u8]) -> Vec<u8> {
     let len = (IN_HEADER + arguments.len()) as u32;
     let mut bytes = Vec::new();
     bytes.extend(len.to_ne_bytes());

@@ -2,6 +2,7 @@
 //! name that it is called by selects one, and `integration/compat/use-library` runs them all.
 //!
 //! The copies differ from the release only in that `main` is visible here. If one fails to compile, change the library.
+#![allow(unreachable_pub, reason = "a program has no API")]
 
 mod branches;
 mod create_and_stat;

@@ -36,7 +36,7 @@ struct Call {
 /// # Safety
 ///
 /// The arguments must be valid for that call.
-pub unsafe fn dispatch(number: c_long, arguments: Arguments) -> Returned {
+pub(crate) unsafe fn dispatch(number: c_long, arguments: Arguments) -> Returned {
     match threads::current() {
         Some(thread) => Call { thread, number, arguments }.execute(),
         // SAFETY: the caller vouches for the arguments.

@@ -54,7 +54,7 @@ struct Order {
 }
 
 /// A path that could not be changed.
-pub struct Failure {
+pub(crate) struct Failure {
     /// Where it is once the directories have moved.
     pub path: Vec<u8>,
     pub error: Error,
@@ -62,7 +62,7 @@ pub struct Failure {
 
 /// Applies a plan through `recorder`, which is stored in `home`. The blobs in `consumed` are not needed afterwards.
 /// A file with new content gets the current time, unless `keeps_time` says so or it has only moved.
-pub fn apply(
+pub(super) fn apply(
     plan: &Plan<'_>,
     recorder: &Recorder,
     home: &Path,

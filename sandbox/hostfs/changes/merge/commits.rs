@@ -48,7 +48,7 @@ pub struct MovedRef {
 
 impl MovedRef {
     /// Whether the directory's repository has the commit already.
-    pub fn is_copied(&self) -> bool {
+    fn is_copied(&self) -> bool {
         self.previous.as_ref() == Some(&self.id)
     }
 }

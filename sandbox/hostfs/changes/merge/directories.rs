@@ -39,7 +39,7 @@ impl Leftover {
     }
 }
 
-pub fn plan_leftovers(plan: &mut Plan<'_>, followed: &Followed, scopes: &mut Scopes) -> Result<()> {
+pub(super) fn plan_leftovers(plan: &mut Plan<'_>, followed: &Followed, scopes: &mut Scopes) -> Result<()> {
     let changes = plan.changes;
     // The branch has renamed what the directory has deleted.
     for Renamed { from, to } in &changes.renames {

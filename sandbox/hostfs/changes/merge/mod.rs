@@ -1,6 +1,6 @@
 //! Applies the changes of a branch to its directory.
 
-pub mod commits;
+pub(super) mod commits;
 mod directories;
 mod whole;
 
@@ -205,9 +205,8 @@ pub fn unmerged_work(tree: &Tree, filter: &Filter, was_taken_back: bool) -> Resu
         conflicts.extend(all.conflicts);
     }
     let paths: BTreeSet<_> = changed.chain(conflicts.into_iter().map(|conflict| conflict.path)).cold_collect();
-    let mut work = UnmergedWork::default();
-    work.paths = Vec::from_iter(paths);
-    work.ignored = rest.left_out.into_iter().filter(|path| !path.ends_with(".git")).collect();
+    let ignored = rest.left_out.into_iter().filter(|path| !path.ends_with(".git")).collect();
+    let mut work = UnmergedWork { paths: Vec::from_iter(paths), ignored, ..UnmergedWork::default() };
     let changes = Changes::of_branch(branch, &branch.state().journal.record, true)?;
     let host = tree.without_branch();
     let versions = Versions { branch: tree, start: &changes.bases(tree), parent: Some(&host) };

@@ -19,7 +19,7 @@ use crate::scopes::Scopes;
 use crate::tree::Tree;
 
 /// Returns the units that have steps, without the files that only have the names of a database and its journal.
-pub fn units_of(changes: &Changes, tree: &Tree) -> Result<Units> {
+pub(super) fn units_of(changes: &Changes, tree: &Tree) -> Result<Units> {
     let mut found = changes.units(tree)?;
     let sides: [&dyn Files; 3] = [tree, &changes.bases(tree), &changes.targets(tree)];
     found.0.retain(|main, unit| {
@@ -44,7 +44,11 @@ fn files_of(unit: &Unit, tree: &Tree, with_objects: bool) -> Result<Vec<Vec<u8>>
 }
 
 /// Gives every file that the branch has of a changed unit a step. Returns the paths whose changes the filter hides.
-pub fn complete_units(changes: &mut Changes, filtered: &mut Filtered, branch: &Tree) -> Result<BTreeSet<Vec<u8>>> {
+pub(super) fn complete_units(
+    changes: &mut Changes,
+    filtered: &mut Filtered,
+    branch: &Tree,
+) -> Result<BTreeSet<Vec<u8>>> {
     let mut hidden = BTreeSet::new();
     let mut all = units_of(changes, branch)?;
     all.0.extend(units_of(changes, &branch.without_branch())?.0);
@@ -67,7 +71,7 @@ pub fn complete_units(changes: &mut Changes, filtered: &mut Filtered, branch: &T
 }
 
 /// Plans each unit as one side has it. Returns the error for one that the filter would split.
-pub fn decide_units(
+pub(super) fn decide_units(
     plan: &mut Plan<'_>,
     hidden: &BTreeSet<Vec<u8>>,
     scopes: &mut Scopes,

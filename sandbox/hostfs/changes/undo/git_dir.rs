@@ -28,7 +28,7 @@ use crate::record::{Remainder, Store};
 use crate::recorder::Recording;
 
 /// A larger file of refs is not searched for pruned commits.
-pub const MAX_REFS_BYTES: u64 = 64 << 20;
+pub(super) const MAX_REFS_BYTES: u64 = 64 << 20;
 
 /// A repository's own directory, or that of one of its submodules or further working trees.
 struct GitDir {
@@ -41,7 +41,7 @@ struct GitDir {
 }
 
 /// Corrects the outcomes in a repository, and returns the refs that a later undo has to try again.
-pub fn revert(
+pub(super) fn revert(
     plan: &mut Plan<'_>,
     unit: &Unit,
     recording: &Recording<'_>,
@@ -371,7 +371,7 @@ fn authorship(turn: &Turn<'_>, path: &[u8]) -> Authorship {
 }
 
 /// A directory of a plan's result.
-pub struct PlannedDir<'a, 'p, 't> {
+pub(crate) struct PlannedDir<'a, 'p, 't> {
     pub plan: &'a RefCell<&'p mut Plan<'t>>,
     pub dir: &'a [u8],
 }

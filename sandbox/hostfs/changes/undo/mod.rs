@@ -2,9 +2,9 @@
 
 mod git_dir;
 mod origins;
-pub mod redo;
+pub(super) mod redo;
 mod report;
-pub mod revert;
+pub(super) mod revert;
 mod selection;
 mod turns;
 mod whole;

@@ -18,7 +18,7 @@ use crate::changes::run_steps::RunVersions;
 use crate::record::{Record, Version};
 
 /// Reads what the selected part of a run has checked out, whichever paths the undo is limited to.
-pub fn read_checkouts(selection: &Selection<'_>, record: &Record) -> Result<Vec<Checkouts>> {
+pub(super) fn read_checkouts(selection: &Selection<'_>, record: &Record) -> Result<Vec<Checkouts>> {
     let tree = &selection.run.tree;
     let versions = RunVersions::new(tree, &selection.run.store, record);
     let own_git_dir = tree.own_git_dir();
@@ -54,7 +54,7 @@ pub fn read_checkouts(selection: &Selection<'_>, record: &Record) -> Result<Vec<
 }
 
 /// Plans the files of the checkouts whose commits stay again. The repositories must have been planned.
-pub fn keep_checked_out(plan: &mut Plan<'_>, all: &[Checkouts]) -> Result<()> {
+pub(super) fn keep_checked_out(plan: &mut Plan<'_>, all: &[Checkouts]) -> Result<()> {
     let (tree, changes) = (plan.tree, plan.changes);
     for checkouts in all {
         let staying = checkouts.staying(tree, &plan.result(), &|path| !changes.of(path).is_empty());
@@ -75,14 +75,14 @@ pub fn keep_checked_out(plan: &mut Plan<'_>, all: &[Checkouts]) -> Result<()> {
 }
 
 /// Whether a plan takes back a checkout although one of its files conflicts.
-pub fn splits_checkout(plan: &Plan<'_>, all: &[Checkouts]) -> bool {
+pub(super) fn splits_checkout(plan: &Plan<'_>, all: &[Checkouts]) -> bool {
     let is_kept = |path: &[u8]| plan.outcomes.get(path).is_some_and(|outcome| outcome.is_blocked());
     plan.outcomes.values().any(|outcome| outcome.is_blocked())
         && all.iter().any(|checkouts| checkouts.is_split(plan.tree, &plan.result(), &is_kept))
 }
 
 /// Plans the generated files that others have touched again.
-pub fn keep_rebuilt(plan: &mut Plan<'_>) -> Result<()> {
+pub(super) fn keep_rebuilt(plan: &mut Plan<'_>) -> Result<()> {
     let mut generated = Generated(plan.tree.project().build_outputs()?);
     for (path, outcome) in &mut plan.outcomes {
         if !outcome.is_clean() && plan.units.of(path).is_none() && generated.contains(path) {

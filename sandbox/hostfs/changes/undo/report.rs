@@ -22,7 +22,7 @@ use crate::changes::steps::target_of;
 use crate::disk::split;
 use crate::record::{Move, Record};
 
-pub fn describe(plan: &Plan<'_>, record: &Record, selection: &Selection<'_>) -> Result<UndoOutcome> {
+pub(super) fn describe(plan: &Plan<'_>, record: &Record, selection: &Selection<'_>) -> Result<UndoOutcome> {
     let mut report = UndoOutcome { changes: changes(plan), notes: plan.notes.clone(), ..UndoOutcome::default() };
     let mut unsaved = BTreeSet::new();
     for (path, outcome) in plan.outcomes.iter().filter(|(_, outcome)| outcome.is_blocked()) {

@@ -22,7 +22,7 @@ use crate::record::{Move, Record, Renamed, Span};
 use crate::recorder::Recorder;
 use crate::tree::Tree;
 
-pub struct Selection<'a> {
+pub(crate) struct Selection<'a> {
     pub run: &'a Recorder,
     pub request: &'a UndoRequest<'a>,
     pub policy: Policy,
@@ -52,7 +52,7 @@ impl UndoRequest<'_> {
 }
 
 impl<'a> Selection<'a> {
-    pub fn new(
+    pub(super) fn new(
         run: &'a Recorder,
         record: &Record,
         request: &'a UndoRequest<'a>,
@@ -113,7 +113,7 @@ impl<'a> Selection<'a> {
         }
     }
 
-    pub fn changes(&self, record: &Record) -> Result<Changes> {
+    pub(super) fn changes(&self, record: &Record) -> Result<Changes> {
         let Selection { run, request, .. } = self;
         let mut versions = RunVersions::new(&run.tree, &run.store, record);
         versions.reverts = self.reverts;
@@ -152,7 +152,7 @@ impl<'a> Selection<'a> {
     }
 
     /// Lets the worktrees stay that a plan would break, and adds them to its report. Returns whether a new plan is due.
-    pub fn keep_used_worktrees(&mut self, report: &mut UndoOutcome) -> Result<bool> {
+    pub(super) fn keep_used_worktrees(&mut self, report: &mut UndoOutcome) -> Result<bool> {
         let before = self.worktrees.len();
         if !self.policy.force {
             self.worktrees.extend(worktrees::broken_by(&self.run.tree, &report.changes, &report.kept, Path::new(""))?);
@@ -166,7 +166,7 @@ impl<'a> Selection<'a> {
 
     /// Lets the directories stay that a plan would move file by file and cannot move completely: their old path is blocked,
     /// or a repository would be left without its working files. Returns whether there are any, so that a new plan is due.
-    pub fn keep_split_directories(&mut self, plan: &Plan<'_>) -> bool {
+    pub(super) fn keep_split_directories(&mut self, plan: &Plan<'_>) -> bool {
         let before = self.staying.len();
         let blocked = |path: &Vec<u8>| plan.outcomes.get(path).filter(|outcome| outcome.is_blocked());
         for Move { paths, sequence, .. } in

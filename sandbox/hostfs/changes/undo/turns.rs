@@ -10,27 +10,27 @@ use crate::changes::steps::{Changes, Step};
 
 /// The steps of a time in which nobody but the run has changed a unit, by path.
 #[derive(Default)]
-pub struct Turn<'a>(pub BTreeMap<&'a [u8], &'a Step>);
+pub(crate) struct Turn<'a>(pub BTreeMap<&'a [u8], &'a Step>);
 
 impl Turn<'_> {
     /// What the run found, without the files whose content is not known.
-    pub fn found(&self) -> State {
+    pub(super) fn found(&self) -> State {
         self.0.iter().map(|(path, step)| (path.to_vec(), step.target.clone().filter(File::is_complete))).collect()
     }
 
     /// What the run left, without the files whose content is not known.
-    pub fn left(&self) -> State {
+    pub(super) fn left(&self) -> State {
         self.0.iter().map(|(path, step)| (path.to_vec(), step.base.clone().filter(File::is_complete))).collect()
     }
 
-    pub fn sequence(&self) -> u64 {
+    pub(super) fn sequence(&self) -> u64 {
         self.0.values().map(|step| step.sequence).min().unwrap_or(0)
     }
 }
 
 /// Returns the turns of some paths, oldest first. A turn ends where a path recurs, and the move of a directory, whose steps
 /// share their number, is one of its own.
-pub fn split<'a>(changes: &'a Changes, paths: &'a [Vec<u8>]) -> Vec<Turn<'a>> {
+pub(super) fn split<'a>(changes: &'a Changes, paths: &'a [Vec<u8>]) -> Vec<Turn<'a>> {
     let mut steps: Vec<_> =
         paths.iter().flat_map(|path| changes.of(path).iter().map(move |step| (&**path, step))).collect();
     steps.cold_sort_by_key(|(_, step)| step.sequence);

@@ -24,7 +24,7 @@ fn is_change(path: &[u8], step: &Step) -> bool {
 }
 
 /// Reverts a database turn by turn, and returns the states in which the run found it.
-pub fn revert_database(plan: &mut Plan<'_>, unit: &Unit) -> Result<Vec<State>> {
+pub(super) fn revert_database(plan: &mut Plan<'_>, unit: &Unit) -> Result<Vec<State>> {
     let (shared_memory, files): (Vec<_>, Vec<_>) =
         unit.tops().into_iter().partition(|path| units::is_shared_memory(path));
     let turns = turns::split(plan.changes, &files);
@@ -105,7 +105,7 @@ fn revert_turn(turn: &Turn<'_>, unit: &Unit, state: &mut State, force: bool) -> 
 }
 
 /// Reverts all of a repository's directory, or leaves all of it.
-pub fn revert_directory(plan: &mut Plan<'_>, unit: &Unit) -> Result<()> {
+pub(super) fn revert_directory(plan: &mut Plan<'_>, unit: &Unit) -> Result<()> {
     let own_steps = plan.changes.of(&unit.path);
     let is_new = !own_steps.is_empty() && !target_of(own_steps).is_some_and(File::is_dir);
     let tree = plan.tree;

@@ -27,7 +27,7 @@ const MAX_PROGRAMS: usize = 32;
 
 /// A step in which something has changed.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Summary {
+pub(crate) struct Summary {
     pub first_change_sec: i64,
     pub last_change_ns: i64,
     pub programs: Vec<String>,
@@ -37,7 +37,7 @@ pub struct Summary {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct PathPrograms {
+pub(crate) struct PathPrograms {
     /// From the volume's root. A build directory stands for all in it.
     pub path: RawPath,
     pub programs: Vec<String>,
@@ -45,13 +45,13 @@ pub struct PathPrograms {
 
 /// What has happened in a step.
 #[derive(Default)]
-pub struct Work {
+pub(crate) struct Work {
     pub summary: Option<Summary>,
     pub paths: Vec<PathPrograms>,
 }
 
 #[derive(Default)]
-pub struct Activity {
+pub(crate) struct Activity {
     current: Mutex<CurrentStep>,
     processes: Mutex<Option<Processes>>,
     pauses: Mutex<Pauses>,
@@ -90,7 +90,7 @@ impl CurrentStep {
 
 impl Activity {
     /// For a run of the previous daemon. If that has recorded no work, there may still have been some.
-    pub fn adopted(work: Work) -> Activity {
+    pub(crate) fn adopted(work: Work) -> Activity {
         let mut step = CurrentStep::default();
         step.touch();
         step.summary = work.summary.or(step.summary);
@@ -103,44 +103,44 @@ impl Activity {
     }
 
     /// Takes a descriptor of the sandbox's /proc.
-    pub fn set_processes(&self, dir: Option<OwnedFd>) -> CodedResult<()> {
+    pub(crate) fn set_processes(&self, dir: Option<OwnedFd>) -> CodedResult<()> {
         let is_proc = |dir: &OwnedFd| rustix::fs::fstatfs(dir).is_ok_and(|stats| stats.f_type == PROC_SUPER_MAGIC);
         let dir = dir.filter(is_proc).ok_or_else(|| error!(Protocol, "the request needs a descriptor of /proc"))?;
         *self.processes.lock() = Some(Processes::new(dir));
         Ok(())
     }
 
-    pub fn processes(&self) -> Option<OwnedFd> {
+    pub(crate) fn processes(&self) -> Option<OwnedFd> {
         self.processes.lock().as_ref()?.dir.try_clone().ok()
     }
 
-    pub fn has_processes(&self) -> bool {
+    pub(super) fn has_processes(&self) -> bool {
         self.processes.lock().is_some()
     }
 
     /// Whether a process has ended that was running before the step's prompt.
-    pub fn has_earlier_process_ended(&self) -> bool {
+    pub(super) fn has_earlier_process_ended(&self) -> bool {
         self.processes.lock().as_ref().is_some_and(Processes::has_earlier_one_ended)
     }
 
     /// The time since the step's last change, if it has any. A step begins after `pause`.
-    pub fn quiet_for(&self, pause: Duration) -> Option<Duration> {
+    pub(super) fn quiet_for(&self, pause: Duration) -> Option<Duration> {
         let mut pauses = self.pauses.lock();
         pauses.length = Some(pause);
         Some(pauses.last_change?.elapsed())
     }
 
     /// Waits for the pause after the next change.
-    pub fn skip_pause(&self) {
+    pub(super) fn skip_pause(&self) {
         self.pauses.lock().last_change = None;
     }
 
-    pub fn peek(&self) -> Work {
+    pub(crate) fn peek(&self) -> Work {
         self.current.lock().work()
     }
 
     /// Ends the step.
-    pub fn take(&self) -> Work {
+    pub(crate) fn take(&self) -> Work {
         self.skip_pause();
         if let Some(processes) = self.processes.lock().as_mut() {
             processes.begin_step();

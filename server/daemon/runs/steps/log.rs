@@ -20,7 +20,7 @@ const FILE: &str = "steps";
 /// A moment of a run that its record can return to.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Mark {
+pub(crate) struct Mark {
     /// Its number in a tracked directory's journal, and among the held changes.
     pub point: u32,
     /// The step that follows. Of several marks with one step, the first has its start and the last its label.
@@ -38,7 +38,7 @@ pub struct Mark {
 
 /// The marks around a part of a run.
 #[derive(Clone, Copy)]
-pub struct Extent<'a> {
+pub(crate) struct Extent<'a> {
     pub from: &'a Mark,
     /// `None` for the end of the run.
     pub to: Option<&'a Mark>,
@@ -46,13 +46,13 @@ pub struct Extent<'a> {
 }
 
 impl Extent<'_> {
-    pub fn span(&self) -> Span {
+    pub(crate) fn span(&self) -> Span {
         Span { since: self.from.point, until: self.is_step.then(|| self.to.map_or(u32::MAX, |to| to.point)) }
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Undo {
+pub(crate) struct Undo {
     pub record: UndoRecord,
     pub time_ns: i64,
     /// The run was still going on.
@@ -72,7 +72,7 @@ pub struct Undo {
 /// Where the changes of an undo are recorded, so that a redo or a rewind can take them back.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct UndoTrace {
+pub(crate) struct UndoTrace {
     /// When it began, in nanoseconds since 1970.
     pub id: i64,
     /// The earliest step that it can have touched.
@@ -93,7 +93,7 @@ pub struct UndoTrace {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Entry {
+pub(crate) enum Entry {
     Mark(Mark),
     Work {
         step: u32,
@@ -125,7 +125,7 @@ pub enum Entry {
 }
 
 #[derive(Default)]
-pub struct StepLog {
+pub(crate) struct StepLog {
     number: u64,
     home: PathBuf,
     start: Mark,
@@ -218,7 +218,7 @@ impl StepLog {
     }
 
     /// Adds an entry to the file. This copy of the log does not get it.
-    pub fn append(&self, entry: &Entry) -> CodedResult<File> {
+    pub(crate) fn append(&self, entry: &Entry) -> CodedResult<File> {
         let append = || -> io::Result<File> {
             let mut file = File::options().append(true).create(true).open(self.home.join(FILE))?;
             // The line break comes first, so that it ends a torn line.
@@ -229,7 +229,7 @@ impl StepLog {
     }
 
     /// Appends a mark durably.
-    pub fn add_mark(&self, mark: Mark) -> CodedResult<()> {
+    pub(super) fn add_mark(&self, mark: Mark) -> CodedResult<()> {
         self.append(&Entry::Mark(mark))?.sync_data()?;
         if self.marks.is_empty() {
             File::open(&self.home)?.sync_all()?;
@@ -238,7 +238,7 @@ impl StepLog {
     }
 
     /// Records what has happened in the last step.
-    pub fn end_step(&self, work: Work) -> CodedResult<()> {
+    pub(crate) fn end_step(&self, work: Work) -> CodedResult<()> {
         let Some(summary) = work.summary else { return Ok(()) };
         let step = self.last().step;
         write_json(&self.programs_file(step), &work.paths, false)?;
@@ -246,7 +246,7 @@ impl StepLog {
     }
 
     /// What [`StepLog::end_step`] has recorded of the last step.
-    pub fn last_work(&self) -> CodedResult<Work> {
+    pub(crate) fn last_work(&self) -> CodedResult<Work> {
         let step = self.last().step;
         Ok(Work { summary: self.summaries.get(&step).cloned(), paths: self.programs(step)? })
     }
@@ -256,7 +256,7 @@ impl StepLog {
     }
 
     /// The programs of a step that has ended. A crash may have lost them.
-    pub fn programs(&self, step: u32) -> CodedResult<Vec<PathPrograms>> {
+    pub(crate) fn programs(&self, step: u32) -> CodedResult<Vec<PathPrograms>> {
         let parse = |json: &[u8]| match serde_json::from_slice(json) {
             Err(error) if is_torn(json, &error) => Ok(Vec::new()),
             parsed => parsed,
@@ -268,40 +268,40 @@ impl StepLog {
         std::iter::once(&self.start).chain(&self.marks)
     }
 
-    pub fn last(&self) -> &Mark {
+    pub(crate) fn last(&self) -> &Mark {
         self.marks.last().unwrap_or(&self.start)
     }
 
     /// The mark that has the label of a step.
-    pub fn head(&self, step: u32) -> &Mark {
+    pub(crate) fn head(&self, step: u32) -> &Mark {
         self.all().rfind(|mark| mark.step == step).unwrap_or(&self.start)
     }
 
-    pub fn has_labels(&self) -> bool {
+    pub(super) fn has_labels(&self) -> bool {
         self.marks.iter().any(|mark| mark.cause == StepCause::Prompt || !mark.label.is_empty())
     }
 
     /// The step that follows a point.
-    pub fn step_at(&self, point: u32) -> u32 {
+    pub(crate) fn step_at(&self, point: u32) -> u32 {
         self.all().rfind(|mark| mark.point <= point).map_or(1, |mark| mark.step)
     }
 
     /// The last point before an event of the log.
-    pub fn point_of_event(&self, event: u64) -> u32 {
+    pub(crate) fn point_of_event(&self, event: u64) -> u32 {
         self.all().rfind(|mark| mark.last_event < event).map_or(0, |mark| mark.point)
     }
 
     /// The point of the prompt before the last, or else that of the start.
-    pub fn point_of_previous_prompt(&self) -> u32 {
+    pub(crate) fn point_of_previous_prompt(&self) -> u32 {
         self.marks.iter().filter(|mark| mark.cause == StepCause::Prompt).nth_back(1).map_or(0, |mark| mark.point)
     }
 
     /// The last checkpoint at or before a point.
-    pub fn checkpoint_at(&self, point: u32) -> u32 {
+    pub(crate) fn checkpoint_at(&self, point: u32) -> u32 {
         self.all().rev().filter(|mark| mark.point <= point).find_map(|mark| mark.checkpoint).unwrap_or(0)
     }
 
-    pub fn extent(&self, part: RunPart) -> CodedResult<Extent<'_>> {
+    pub(crate) fn extent(&self, part: RunPart) -> CodedResult<Extent<'_>> {
         let number = self.number;
         match part {
             RunPart::Since(0) => Ok(Extent { from: &self.start, to: None, is_step: false }),

@@ -7,7 +7,7 @@ use nexus_kernel::util::text::printable;
 use super::log::StepLog;
 
 /// Says why a step may have work that began before it.
-pub fn note(log: &StepLog, step: u32) -> Option<String> {
+pub(crate) fn note(log: &StepLog, step: u32) -> Option<String> {
     let programs = &log.summaries.get(&step)?.earlier_programs;
     let previous = log.conversations.range(..step).next_back().map(|(_, id)| id);
     let reason = if !programs.is_empty() {
@@ -23,7 +23,7 @@ pub fn note(log: &StepLog, step: u32) -> Option<String> {
 }
 
 /// The notes for an undo of some steps: the first may have other work, and the one after the last may have theirs.
-pub fn notes_around(log: &StepLog, steps: RangeInclusive<u32>) -> Vec<String> {
+pub(crate) fn notes_around(log: &StepLog, steps: RangeInclusive<u32>) -> Vec<String> {
     [*steps.start(), steps.end().saturating_add(1)].into_iter().filter_map(|step| note(log, step)).collect()
 }
 

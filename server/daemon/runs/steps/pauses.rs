@@ -11,7 +11,7 @@ const MAX_FILES: usize = 10_000;
 const LOG_AFTER_PAUSES: u32 = 2;
 
 #[derive(Default)]
-pub struct Pauses {
+pub(crate) struct Pauses {
     /// Known once the supervisor has asked.
     pub length: Option<Duration>,
     /// That of the current step.
@@ -26,12 +26,12 @@ struct Writes {
     has_log_name: bool,
 }
 
-pub fn has_log_name(path: &Path) -> bool {
+pub(super) fn has_log_name(path: &Path) -> bool {
     nexus_history::rules::undo::has_log_name(path.as_os_str().as_encoded_bytes())
 }
 
 impl Pauses {
-    pub fn add_change(&mut self, now: Instant, written: Option<FileId>, path: &dyn Fn() -> PathBuf) {
+    pub(super) fn add_change(&mut self, now: Instant, written: Option<FileId>, path: &dyn Fn() -> PathBuf) {
         if let Some((file, length)) = written.zip(self.length) {
             if self.files.len() >= MAX_FILES {
                 self.files.clear();

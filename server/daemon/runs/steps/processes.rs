@@ -16,7 +16,7 @@ const MAX_ANCESTORS: usize = 64;
 const HOOK: &str = "nexus-prompt";
 
 /// A sandbox's /proc. Only `status` and `comm` are read, since other files take locks that a waiting caller may hold.
-pub struct Processes {
+pub(crate) struct Processes {
     pub dir: OwnedFd,
     threads: HashMap<u32, Thread>,
     /// Those that were running at the step's prompt, other than the agent that got it.
@@ -29,7 +29,7 @@ struct Thread {
     is_earlier: bool,
 }
 
-pub struct Program {
+pub(crate) struct Program {
     pub name: String,
     /// It, or a process that has started it, was running before the step's prompt.
     pub is_earlier: bool,
@@ -42,11 +42,11 @@ impl Thread {
 }
 
 impl Processes {
-    pub fn new(dir: OwnedFd) -> Processes {
+    pub(super) fn new(dir: OwnedFd) -> Processes {
         Processes { dir, threads: HashMap::new(), earlier: HashSet::new() }
     }
 
-    pub fn program(&mut self, thread: u32) -> Option<Program> {
+    pub(super) fn program(&mut self, thread: u32) -> Option<Program> {
         if let Some(program) = self.threads.get(&thread).and_then(Thread::program) {
             return Some(program);
         }
@@ -62,7 +62,7 @@ impl Processes {
     }
 
     /// At a prompt, the hook is still waiting, and the agent is among its ancestors. Without a hook, no process counts as earlier.
-    pub fn begin_step(&mut self) {
+    pub(super) fn begin_step(&mut self) {
         let mut all = HashSet::new();
         let mut own = HashSet::new();
         let listing = self.open(".").and_then(|dir| Dir::new(dir).ok());
@@ -77,7 +77,7 @@ impl Processes {
         self.threads.clear();
     }
 
-    pub fn has_earlier_one_ended(&self) -> bool {
+    pub(super) fn has_earlier_one_ended(&self) -> bool {
         self.earlier.iter().any(|id| self.open(&format!("{id}/comm")).is_none())
     }
 

@@ -10,14 +10,14 @@ use nexus_services::steps::TextChange;
 
 const CONTEXT_LINES: usize = 3;
 
-pub fn digest(change: TextChange<'_>) -> u64 {
+pub(super) fn digest(change: TextChange<'_>) -> u64 {
     let mut hasher = DefaultHasher::new();
     [change.now, change.planned].hash(&mut hasher);
     hasher.finish()
 }
 
 /// Shows each hunk as the run made it: the lines with `+` are those that an undo removes.
-pub fn describe(change: TextChange<'_>) -> Vec<String> {
+pub(super) fn describe(change: TextChange<'_>) -> Vec<String> {
     let [old, new] = [change.planned, change.now].map(lines);
     let mut hunks = Vec::new();
     for edit in edits(&old, &new) {
@@ -38,7 +38,7 @@ pub fn describe(change: TextChange<'_>) -> Vec<String> {
 }
 
 /// Returns the current text without the hunks at these positions.
-pub fn take_back(change: TextChange<'_>, picked: &[usize]) -> Vec<u8> {
+pub(super) fn take_back(change: TextChange<'_>, picked: &[usize]) -> Vec<u8> {
     let [old, mut new] = [change.planned, change.now].map(lines);
     for (position, edit) in edits(&old, &new).into_iter().enumerate().rev() {
         if picked.contains(&position) {

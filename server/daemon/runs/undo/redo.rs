@@ -13,7 +13,7 @@ use crate::runs::steps::log::{StepLog, Undo, UndoTrace};
 use crate::runs::timeline::{is_in_effect, only_run};
 use crate::runs::{Context, held};
 
-pub fn answer(context: &Context<'_>, selector: &RunSelector, dry_run: bool) -> CodedResult<RunReply> {
+pub(crate) fn answer(context: &Context<'_>, selector: &RunSelector, dry_run: bool) -> CodedResult<RunReply> {
     let run = run_to_redo(context, selector)?;
     let number = run.number;
     let log = StepLog::read(&context.runs.ledger, &run)?;

@@ -41,7 +41,7 @@ fn preview<'a>(scope: &'a RevertScope, picker: Option<Picker<'a>>) -> UndoOption
     UndoOptions { part: scope.part, rewind: None, paths: &scope.paths, dry_run: true, force: scope.force, picker }
 }
 
-pub fn answer(
+pub(crate) fn answer(
     context: &Context<'_>,
     selector: &RunSelector,
     scope: &RevertScope,
@@ -113,7 +113,7 @@ pub fn answer(
     Ok(RunReply::Undone { runs: vec![run.number], info: Box::new(info) })
 }
 
-pub fn choices(context: &Context<'_>, selector: &RunSelector, scope: &RevertScope) -> CodedResult<RunReply> {
+pub(crate) fn choices(context: &Context<'_>, selector: &RunSelector, scope: &RevertScope) -> CodedResult<RunReply> {
     let run = run_to_revert(context, selector, scope)?;
     let offer = RefCell::new(Offer::default());
     let text = |change: TextChange<'_>| {

@@ -10,7 +10,7 @@ use crate::runs::history::UndoOptions;
 use crate::runs::steps::log::StepLog;
 use crate::runs::timeline::{is_in_effect, is_undone, only_run, repeats_note, run_before_note};
 
-pub fn answer(context: &Context<'_>, selector: &RunSelector, step: u32, dry_run: bool) -> CodedResult<RunReply> {
+pub(crate) fn answer(context: &Context<'_>, selector: &RunSelector, step: u32, dry_run: bool) -> CodedResult<RunReply> {
     let run = only_run(context, selector, RunPart::Step(step))?;
     let log = StepLog::read(&context.runs.ledger, &run)?;
     log.extent(RunPart::Step(step))?;

@@ -11,7 +11,7 @@ use crate::Severity;
 use crate::tests::rig::{Metadata, Rig};
 
 /// A volume with one of everything.
-pub struct Volume {
+pub(crate) struct Volume {
     pub rig: Rig,
     pub dir: Ino,
     pub sub: Ino,
@@ -22,14 +22,14 @@ pub struct Volume {
     pub blob: BlobId,
 }
 
-pub fn make(rig: &Rig, parent: Ino, name: &str, kind: NewKind) -> Ino {
+pub(crate) fn make(rig: &Rig, parent: Ino, name: &str, kind: NewKind) -> Ino {
     let (ino, name) = (rig.zone.allocate_ino().unwrap(), name.as_bytes().into());
     let now = rig.zone.now();
     rig.zone.propose(&Command::Create { parent, name, ino, kind, mode: 0o755, umask: 0, uid: 1, gid: 1, now }).unwrap();
     ino
 }
 
-pub fn volume() -> Volume {
+pub(crate) fn volume() -> Volume {
     let rig = Rig::new();
     let dir = make(&rig, Ino::ROOT, "dir", NewKind::Directory);
     let sub = make(&rig, dir, "sub", NewKind::Directory);
@@ -60,27 +60,27 @@ pub fn volume() -> Volume {
 }
 
 impl Volume {
-    pub fn set(&self, table: Table, key: Key, value: Option<bytes::Bytes>) {
+    pub(crate) fn set(&self, table: Table, key: Key, value: Option<bytes::Bytes>) {
         let batch = WriteBatch { expect: Vec::new(), writes: vec![(table, key, value)] };
         let Metadata::Memory(memory) = &self.rig.metadata else { panic!("not in memory") };
         memory.commit(&batch, Durability::Durable).unwrap();
     }
 
-    pub fn inode(&self, ino: Ino, change: impl FnOnce(&mut Inode)) {
+    pub(crate) fn inode(&self, ino: Ino, change: impl FnOnce(&mut Inode)) {
         let mut inode = self.rig.zone.inode(ino).unwrap().unwrap();
         change(&mut inode);
         self.set(Table::Inode, keys::ino(ino), Some(model::encode(&inode).unwrap()));
     }
 
-    pub fn dentry(&self, parent: Ino, name: &str) -> (u64, Dentry) {
+    pub(crate) fn dentry(&self, parent: Ino, name: &str) -> (u64, Dentry) {
         self.rig.zone.lookup(parent, Name::new(name.as_bytes()).unwrap()).unwrap().unwrap()
     }
 
-    pub fn put_dentry(&self, parent: Ino, at: u64, dentry: &Dentry) {
+    fn put_dentry(&self, parent: Ino, at: u64, dentry: &Dentry) {
         self.set(Table::Dentry, keys::dentry(parent, at), Some(model::encode(dentry).unwrap()));
     }
 
-    pub fn put_extent(&self, ino: Ino, at: u64, extent: Extent) {
+    pub(crate) fn put_extent(&self, ino: Ino, at: u64, extent: Extent) {
         self.set(Table::Extent, keys::extent(ino, at), Some(model::encode(&extent).unwrap()));
     }
 
@@ -97,10 +97,10 @@ impl Volume {
     }
 }
 
-pub type Damage = (&'static str, fn(&Volume));
+pub(crate) type Damage = (&'static str, fn(&Volume));
 
 /// Each expected message, with the damage that causes it.
-pub const DAMAGES: &[Damage] = &[
+pub(crate) const DAMAGES: &[Damage] = &[
     ("the root directory is missing", |v| v.set(Table::Inode, keys::ino(Ino::ROOT), None)),
     ("id record is missing", |v| v.set(Table::Sys, keys::sys(ZoneInfo::KEY), None)),
     ("counts 9 entries", |v| v.inode(v.sub, |inode| inode.size = 9)),

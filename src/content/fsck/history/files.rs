@@ -37,7 +37,7 @@ pub(super) struct Tree<'a> {
 }
 
 impl Tree<'_> {
-    pub fn top(&mut self, top: Ino) -> Result<()> {
+    pub(super) fn top(&mut self, top: Ino) -> Result<()> {
         if !self.state.inode(top)?.is_some_and(|inode| inode.is_dir()) {
             self.flaw("its top directory is missing".into(), []);
         }
@@ -45,7 +45,7 @@ impl Tree<'_> {
     }
 
     /// Checks an inode that a snapshot contains, and with `list` its entries or extents.
-    pub fn saved_inode(&mut self, ino: Ino, list: bool) -> Result<()> {
+    pub(super) fn saved_inode(&mut self, ino: Ino, list: bool) -> Result<()> {
         match self.state.inode(ino)? {
             Some(inode) => self.inode(ino, inode, list),
             None => {
@@ -63,7 +63,7 @@ impl Tree<'_> {
     }
 
     /// Checks a position in a directory that a snapshot contains.
-    pub fn saved_entry(&mut self, key: &[u8]) -> Result<()> {
+    pub(super) fn saved_entry(&mut self, key: &[u8]) -> Result<()> {
         let ((parent, position), Some(value)) = (keys::parse_pair(key)?, self.state.get(Table::Dentry, key)?) else {
             return Ok(());
         };
@@ -72,7 +72,7 @@ impl Tree<'_> {
 
     /// Checks an inode that a branch has changed, and its place in the tree. `rooted` has the directories whose ancestors
     /// have been checked.
-    pub fn branch_inode(&mut self, ino: Ino, base: SnapshotPoint, rooted: &mut BTreeSet<Ino>) -> Result<()> {
+    pub(super) fn branch_inode(&mut self, ino: Ino, base: SnapshotPoint, rooted: &mut BTreeSet<Ino>) -> Result<()> {
         let Some(inode) = self.state.inode(ino)? else { return self.lost_inode(ino, base.top) };
         self.inode(ino, inode, true)?;
         if ino == base.top {

@@ -27,7 +27,7 @@ use crate::tests::rig::Rig;
 const WORK: BranchId = BranchId(7);
 
 /// A volume whose directory `dir` has a snapshot, a branch, a snapshot of that, and a branch of that.
-pub struct History {
+pub(crate) struct History {
     pub volume: Volume,
     pub point: SnapshotPoint,
     pub branch: Rig,
@@ -38,13 +38,13 @@ pub struct History {
     pub added: Ino,
 }
 
-pub fn unlink(rig: &Rig, parent: Ino, name: &str) {
+fn unlink(rig: &Rig, parent: Ino, name: &str) {
     rig.zone
         .propose(&Command::Unlink { parent, name: name.as_bytes().into(), keep: false, now: rig.zone.now() })
         .unwrap();
 }
 
-pub fn history() -> History {
+pub(crate) fn history() -> History {
     let volume = volume();
     let rig = &volume.rig;
     let deleted = make(rig, volume.dir, "deleted", NewKind::Regular);
@@ -72,12 +72,12 @@ pub fn history() -> History {
 }
 
 impl History {
-    pub fn set(&self, key: impl AsRef<[u8]>, value: Option<Bytes>) {
+    pub(crate) fn set(&self, key: impl AsRef<[u8]>, value: Option<Bytes>) {
         self.volume.set(Table::Sys, Key::from(key.as_ref()), value);
     }
 
     /// The records of the `sys` table that start with `prefix`.
-    pub fn records(&self, prefix: &[u8]) -> Vec<(Key, Bytes)> {
+    pub(crate) fn records(&self, prefix: &[u8]) -> Vec<(Key, Bytes)> {
         let mut found = Vec::new();
         let mut add = |key: &[u8], value: &[u8]| {
             found.push((Key::from(key), Bytes::copy_from_slice(value)));
@@ -87,7 +87,7 @@ impl History {
         found
     }
 
-    pub fn set_first(&self, prefix: &[u8], value: Option<&'static [u8]>) {
+    pub(crate) fn set_first(&self, prefix: &[u8], value: Option<&'static [u8]>) {
         self.set(&self.records(prefix)[0].0, value.map(Bytes::from_static));
     }
 
@@ -98,7 +98,7 @@ impl History {
         self.set(key, Some(model::encode(&value).unwrap()));
     }
 
-    pub fn saved(&self, table: Table, key: &[u8]) -> Key {
+    pub(crate) fn saved(&self, table: Table, key: &[u8]) -> Key {
         history_keys::saved(table, key, self.point.id)
     }
 
@@ -110,7 +110,7 @@ impl History {
     }
 
     /// Moves the content to another blob, and returns that.
-    pub fn compact(&self) -> BlobId {
+    pub(crate) fn compact(&self) -> BlobId {
         let rig = &self.volume.rig;
         let filler = rig.create().unwrap();
         rig.write(filler, 0, &[0; 30_000]).unwrap();
@@ -124,7 +124,7 @@ impl History {
     }
 
     /// Empties the files of all blobs.
-    pub fn lose_content(&self) {
+    pub(crate) fn lose_content(&self) {
         let rig = &self.volume.rig;
         rig.collect().unwrap();
         let blobs = rig.content_files().into_iter().filter(|path| path.extension().is_none());
@@ -132,7 +132,7 @@ impl History {
     }
 
     /// The content of some files in the snapshot and in both branches.
-    pub fn contents(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn contents(&self) -> Vec<Vec<u8>> {
         let snapshot = self.volume.rig.at(self.point);
         let files = [
             (&snapshot, self.deleted),
@@ -145,18 +145,18 @@ impl History {
         files.iter().map(|(rig, ino)| rig.read(*ino).unwrap()).collect()
     }
 
-    pub fn damage(&self, deep: bool) -> Vec<String> {
+    fn damage(&self, deep: bool) -> Vec<String> {
         let findings = self.volume.rig.findings(deep).into_iter();
         findings.filter(|finding| finding.severity == Severity::Damage).map(|finding| finding.text).collect()
     }
 }
 
-pub const GARBAGE: Option<&[u8]> = Some(&[1, 1, 200]);
+pub(crate) const GARBAGE: Option<&[u8]> = Some(&[1, 1, 200]);
 
-pub type Damage = (&'static str, fn(&History));
+pub(crate) type Damage = (&'static str, fn(&History));
 
 /// Damage to records that follow from the others, each with its expected message.
-pub const DERIVED_DAMAGES: &[Damage] = &[
+pub(crate) const DERIVED_DAMAGES: &[Damage] = &[
     ("1 references too many", |h| h.change_first(&[PIN], |pin: &mut Pin| pin.count += 1)),
     ("references too few", |h| h.set_first(&[PIN], None)),
     ("a pin is unreadable", |h| h.set_first(&[PIN], GARBAGE)),
@@ -200,7 +200,7 @@ pub const DERIVED_DAMAGES: &[Damage] = &[
 ];
 
 /// Damage to what the snapshots and branches show.
-pub const TREE_DAMAGES: &[Damage] = &[
+pub(crate) const TREE_DAMAGES: &[Damage] = &[
     ("snapshot \"before\": \"deleted\" in directory", |h| h.set(h.saved(Table::Inode, &keys::ino(h.deleted)), None)),
     ("snapshot \"before\": directory 2: counts 2 entries", |h| h.set_first(&[SAVED, Table::Dentry as u8], None)),
     ("snapshot \"before\": inode", |h| h.set(h.saved(Table::Extent, &keys::extent(h.deleted, 0)), None)),

@@ -26,12 +26,12 @@ struct StoredBlob {
 }
 
 impl BlobLookup<'_> {
-    pub fn new(store: &SegmentStore, records: BTreeMap<BlobId, Blob>) -> BlobLookup<'_> {
+    pub(super) fn new(store: &SegmentStore, records: BTreeMap<BlobId, Blob>) -> BlobLookup<'_> {
         BlobLookup { store, records, known: RefCell::default() }
     }
 
     /// Returns how many of an extent's first bytes its blob contains. An extent without a blob lacks none.
-    pub fn present_bytes(&self, extent: &Extent) -> Result<u64> {
+    pub(super) fn present_bytes(&self, extent: &Extent) -> Result<u64> {
         if !extent.blob.is_some() {
             return Ok(extent.len);
         }

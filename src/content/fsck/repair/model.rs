@@ -38,7 +38,7 @@ pub(super) struct Unreadable {
 }
 
 impl Model {
-    pub fn load(state: &dyn MetaRead) -> Result<(Model, Unreadable)> {
+    pub(super) fn load(state: &dyn MetaRead) -> Result<(Model, Unreadable)> {
         let seed = state.zone_info()?.map(|info| info.hash_seed).ok_or_else(|| {
             Error::Corrupt("the zone's id record is missing: restore the data directory from a backup".into())
         })?;
@@ -91,14 +91,14 @@ impl Model {
     }
 
     /// Restores the mount points. Call this after all other repairs.
-    pub fn put_mounts_back(&mut self) {
+    pub(super) fn put_mounts_back(&mut self) {
         let mut mounts = std::mem::take(&mut self.mounts);
         mounts.put_back(self);
         self.mounts = mounts;
     }
 
     /// The writes that turn some tables of `state` into this model.
-    pub fn changes(&self, state: &dyn MetaRead, tables: &[Table]) -> Result<Vec<(Table, Key, Option<Bytes>)>> {
+    pub(super) fn changes(&self, state: &dyn MetaRead, tables: &[Table]) -> Result<Vec<(Table, Key, Option<Bytes>)>> {
         let mut changes = Vec::new();
         for table in tables.iter().copied().filter(|table| *table != Table::Sys) {
             let mut wanted = self.records(table)?;
@@ -147,42 +147,42 @@ impl Model {
     }
 
     /// The first position of a name's hash slot.
-    pub fn first_position(&self, name: &[u8]) -> u64 {
+    pub(super) fn first_position(&self, name: &[u8]) -> u64 {
         name_hash(self.seed, name)
     }
 
     /// Whether a lookup of `name` searches `position`.
-    pub fn is_findable(&self, name: &[u8], position: u64) -> bool {
+    pub(super) fn is_findable(&self, name: &[u8], position: u64) -> bool {
         let first = self.first_position(name);
         (first..first + (1 << SLOT_BITS)).contains(&position)
     }
 
     /// Whether a directory has that name.
-    pub fn has_name(&self, parent: u64, name: &[u8]) -> bool {
+    pub(super) fn has_name(&self, parent: u64, name: &[u8]) -> bool {
         let first = self.first_position(name);
         let range = (parent, first)..(parent, first + (1 << SLOT_BITS));
         self.dentries.range(range).any(|(_, dentry)| dentry.name == name)
     }
 
     /// Inserts an entry in its name's hash slot. Returns false if the slot is full.
-    pub fn place(&mut self, parent: u64, dentry: Dentry) -> bool {
+    pub(super) fn place(&mut self, parent: u64, dentry: Dentry) -> bool {
         let first = self.first_position(&dentry.name);
         let free = (first..first + (1 << SLOT_BITS)).find(|at| !self.dentries.contains_key(&(parent, *at)));
         free.is_some_and(|at| self.dentries.insert((parent, at), dentry).is_none())
     }
 
     /// Entries of a directory.
-    pub fn entries(&self, parent: u64) -> impl Iterator<Item = (&(u64, u64), &Dentry)> {
+    pub(super) fn entries(&self, parent: u64) -> impl Iterator<Item = (&(u64, u64), &Dentry)> {
         self.dentries.range((parent, 0)..=(parent, u64::MAX))
     }
 
     /// Extents of an inode.
-    pub fn extents_of(&self, ino: u64) -> Vec<(u64, Extent)> {
+    pub(super) fn extents_of(&self, ino: u64) -> Vec<(u64, Extent)> {
         self.extents.range((ino, 0)..=(ino, u64::MAX)).map(|((_, at), extent)| (*at, *extent)).collect()
     }
 
     /// Indexes the first name of each inode.
-    pub fn index_names(&mut self) {
+    pub(super) fn index_names(&mut self) {
         let names = self.dentries.iter().filter(|(_, dentry)| dentry.kind != FileKind::Mount);
         let mut named = BTreeMap::new();
         for (at, dentry) in names {
@@ -192,7 +192,7 @@ impl Model {
     }
 
     /// The parent and name of an inode's first directory entry, if it has one.
-    pub fn first_name(&self, ino: u64) -> Option<(u64, &[u8])> {
+    pub(super) fn first_name(&self, ino: u64) -> Option<(u64, &[u8])> {
         let at = self.named.get(&ino)?;
         self.dentries.get(at).map(|dentry| (at.0, &*dentry.name))
     }

@@ -22,7 +22,7 @@ pub(super) struct Mounts {
 }
 
 impl Mounts {
-    pub fn load(state: &dyn MetaRead) -> Result<Mounts> {
+    pub(super) fn load(state: &dyn MetaRead) -> Result<Mounts> {
         let mut mounts = Mounts::default();
         let end = MOUNT_PREFIX.replace('/', "0");
         state.scan(Table::Sys, MOUNT_PREFIX.as_bytes(), end.as_bytes(), &mut |key, value| {
@@ -33,7 +33,7 @@ impl Mounts {
     }
 
     /// Turns the mount points into plain directories. Returns a message for each inconsistency.
-    pub fn take_out(&mut self, model: &mut Model) -> Vec<String> {
+    pub(super) fn take_out(&mut self, model: &mut Model) -> Vec<String> {
         let mut messages = Vec::new();
         for (ino, inode) in model.inodes.iter_mut().filter(|(_, inode)| inode.flags.has(InodeFlags::MOUNT)) {
             inode.flags.set(InodeFlags::MOUNT, false);
@@ -64,7 +64,7 @@ impl Mounts {
     }
 
     /// Restores the mount points, wherever their directories now are.
-    pub fn put_back(&mut self, model: &mut Model) {
+    pub(super) fn put_back(&mut self, model: &mut Model) {
         for ((parent, _), dentry) in &mut model.dentries {
             if self.targets.contains_key(&dentry.ino.0) {
                 dentry.kind = FileKind::Mount;
@@ -81,7 +81,7 @@ impl Mounts {
     }
 
     /// The writes that update the mount points' `sys` records.
-    pub fn changes(&self) -> Vec<(Table, Key, Option<Bytes>)> {
+    pub(super) fn changes(&self) -> Vec<(Table, Key, Option<Bytes>)> {
         let gone = self.stored.keys().filter(|key| !self.wanted.contains_key(*key));
         let gone = gone.map(|key| (Table::Sys, keys::sys(key), None));
         let new = self.wanted.iter().filter(|(key, place)| self.stored.get(*key) != Some(*place));

@@ -3,4 +3,4 @@
 mod durability;
 mod power_cuts;
 mod reads;
-pub mod uploads;
+pub(super) mod uploads;

@@ -22,7 +22,7 @@ use crate::tests::rig::{ROOT, Rig, memory, small};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
-pub struct RemoteStore {
+pub(crate) struct RemoteStore {
     blobs: MemoryStore,
     uploads: Mutex<Uploads>,
     begun: Condvar,
@@ -44,14 +44,14 @@ struct Uploads {
 
 impl RemoteStore {
     /// A store whose uploads do not wait for concurrent ones.
-    pub fn without_waits() -> RemoteStore {
+    pub(crate) fn without_waits() -> RemoteStore {
         let store = RemoteStore::default();
         store.uploads.lock().max = 2;
         store
     }
 
     /// Makes all further uploads fail.
-    pub fn disconnect(&self) {
+    pub(crate) fn disconnect(&self) {
         self.uploads.lock().unreachable = true;
     }
 }

@@ -9,10 +9,10 @@ use crate::tests::rig::{Metadata, Model, Rig, eager, memory, small};
 use crate::{ContentConfig, ReclaimConfig, ReclaimHandle, Reclaimer, ZoneSet};
 
 const CAPACITY: u64 = 4 << 20;
-pub const BLOCK: u64 = 8 << 10;
+pub(super) const BLOCK: u64 = 8 << 10;
 
 /// A small disk with the proportions of a real one: the largest segment is half of the reserve.
-pub fn small_disk(metadata: Metadata) -> Rig {
+pub(super) fn small_disk(metadata: Metadata) -> Rig {
     disk_with_reserve(metadata, 256 << 10)
 }
 
@@ -25,13 +25,13 @@ fn disk_with_reserve(metadata: Metadata, reserve: u64) -> Rig {
 }
 
 /// A collector that runs only when a writer calls it.
-pub fn collector(rig: &Rig) -> ReclaimHandle {
+fn collector(rig: &Rig) -> ReclaimHandle {
     let config = ReclaimConfig { interval_ms: 3_600_000, moves_per_command: 256, ..eager() };
     Reclaimer::new(rig.store.clone(), ZoneSet::new(vec![rig.zone.clone()]), rig.clock.clone(), config).spawn().unwrap()
 }
 
 /// Appends to a new file until it has `blocks` or the disk is full. Returns the file and its blocks.
-pub fn fill(rig: &Rig, blocks: u64) -> (Ino, u64) {
+pub(super) fn fill(rig: &Rig, blocks: u64) -> (Ino, u64) {
     let ino = rig.create().unwrap();
     for block in 0..blocks {
         match rig.write(ino, block * BLOCK, &[7; BLOCK as usize]) {

@@ -13,17 +13,17 @@ use crate::server::ServerUrl;
 use crate::server::pool::{Attempt, Failure};
 
 /// The limit for connecting, and for each read and write. A cache that is slower is of no use.
-pub const TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The address and credentials of a server.
-pub struct Server {
+pub(crate) struct Server {
     /// The server, as errors call it.
     pub name: String,
     client: Client,
 }
 
 /// Parses a URL into the connection settings and the path of the file of certificate authorities.
-pub fn parse(url: &ServerUrl) -> CodedResult<(ConnectionInfo, Option<String>)> {
+pub(super) fn parse(url: &ServerUrl) -> CodedResult<(ConnectionInfo, Option<String>)> {
     let mut url = url.clone();
     let roots = url.take_parameter("sslrootcert");
     let info = url.expose().into_connection_info().or_code(ErrorCode::InvalidInput)?;
@@ -43,7 +43,7 @@ pub fn parse(url: &ServerUrl) -> CodedResult<(ConnectionInfo, Option<String>)> {
 
 impl Server {
     /// Prepares connections to `url`.
-    pub fn new(name: String, url: &ServerUrl) -> CodedResult<Server> {
+    pub(super) fn new(name: String, url: &ServerUrl) -> CodedResult<Server> {
         // The client uses the process's default provider. This fails only if there is one already.
         #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -58,7 +58,7 @@ impl Server {
     }
 
     /// Opens a connection.
-    pub fn connect(&self) -> Attempt<Connection> {
+    pub(super) fn connect(&self) -> Attempt<Connection> {
         let connection = self.client.get_connection_with_timeout(TIMEOUT).map_err(broken)?;
         connection.set_read_timeout(Some(TIMEOUT)).map_err(broken)?;
         connection.set_write_timeout(Some(TIMEOUT)).map_err(broken)?;
@@ -66,7 +66,7 @@ impl Server {
     }
 
     /// Runs a command.
-    pub fn run<T: FromRedisValue>(&self, connection: &mut Connection, command: &Cmd) -> Attempt<T> {
+    pub(super) fn run<T: FromRedisValue>(&self, connection: &mut Connection, command: &Cmd) -> Attempt<T> {
         command.query(connection).map_err(|error| match error.code() {
             // After a failover, the address may lead to the new primary.
             None | Some("READONLY" | "LOADING" | "NOAUTH") => broken(error),

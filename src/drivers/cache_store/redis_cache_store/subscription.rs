@@ -16,7 +16,7 @@ use crate::server::pool::{Attempt, Failure};
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Subscribes to `channel`. The thread ends with the store, or at the first message after the receiver was dropped.
-pub fn start(server: &Arc<Server>, channel: &str) -> Result<Receiver<Message>> {
+pub(super) fn start(server: &Arc<Server>, channel: &str) -> Result<Receiver<Message>> {
     let first = match subscribe(server, channel) {
         Err(Failure::Rejected(error)) => return Err(error),
         attempt => attempt.ok(),

@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 use nexus_kernel::error::{Error, Result};
 
 /// The unit of atomic writes: a power cut keeps all of a write to one page or none of it.
-pub const PAGE: u64 = 4096;
+const PAGE: u64 = 4096;
 
 type Page = [u8; PAGE as usize];
 
@@ -16,7 +16,7 @@ static ZEROS: LazyLock<Arc<Page>> = LazyLock::new(|| Arc::new([0; PAGE as usize]
 
 /// A sparse array of bytes.
 #[derive(Clone, Default)]
-pub struct Image {
+pub(crate) struct Image {
     len: u64,
     pages: BTreeMap<u64, Arc<Page>>,
 }
@@ -50,7 +50,7 @@ enum Piece {
 
 /// A file with its history since the last sync.
 #[derive(Clone, Default)]
-pub struct FileState {
+pub(crate) struct FileState {
     now: Image,
     durable: Image,
     pending: Vec<Change>,
@@ -62,12 +62,12 @@ pub struct FileState {
 
 impl Image {
     /// Length in bytes.
-    pub fn len(&self) -> u64 {
+    pub(super) fn len(&self) -> u64 {
         self.len
     }
 
     /// The bytes in allocated pages.
-    pub fn stored_bytes(&self) -> u64 {
+    pub(super) fn stored_bytes(&self) -> u64 {
         self.pages.len() as u64 * PAGE
     }
 
@@ -143,12 +143,12 @@ impl Image {
 
 impl FileState {
     /// The visible state.
-    pub fn now(&self) -> &Image {
+    pub(super) fn now(&self) -> &Image {
         &self.now
     }
 
     /// Fills `buf`, or returns `false` if the file is too short.
-    pub fn read(&self, buf: &mut [u8], offset: u64) -> bool {
+    pub(super) fn read(&self, buf: &mut [u8], offset: u64) -> bool {
         let fits = offset.checked_add(buf.len() as u64).is_some_and(|end| end <= self.now.len);
         if fits {
             self.now.read(buf, offset);
@@ -157,13 +157,13 @@ impl FileState {
     }
 
     /// The bytes that writing or allocating this range would add.
-    pub fn missing_bytes(&self, offset: u64, len: u64) -> u64 {
+    pub(super) fn missing_bytes(&self, offset: u64, len: u64) -> u64 {
         let pages = offset / PAGE..offset.saturating_add(len).div_ceil(PAGE);
         let allocated = self.now.pages.range(pages.clone()).count() as u64;
         (pages.end.saturating_sub(pages.start)).saturating_sub(allocated) * PAGE
     }
 
-    pub fn write(&mut self, data: &[u8], offset: u64) -> Result<()> {
+    pub(super) fn write(&mut self, data: &[u8], offset: u64) -> Result<()> {
         offset.checked_add(data.len() as u64).ok_or(Error::FileTooLarge)?;
         let mut at = offset;
         let mut rest = data;
@@ -182,17 +182,17 @@ impl FileState {
         Ok(())
     }
 
-    pub fn set_len(&mut self, len: u64) {
+    pub(super) fn set_len(&mut self, len: u64) {
         self.change(Change::SetLen(len));
     }
 
-    pub fn allocate(&mut self, offset: u64, len: u64) -> Result<()> {
+    pub(super) fn allocate(&mut self, offset: u64, len: u64) -> Result<()> {
         offset.checked_add(len).ok_or(Error::FileTooLarge)?;
         self.change(Change::Allocate { offset, len });
         Ok(())
     }
 
-    pub fn punch(&mut self, offset: u64, len: u64) {
+    pub(super) fn punch(&mut self, offset: u64, len: u64) {
         self.change(Change::Punch { offset, len });
     }
 
@@ -202,7 +202,7 @@ impl FileState {
     }
 
     /// Makes all changes durable. Returns `false` if an injected failure has lost the writes.
-    pub fn sync(&mut self) -> bool {
+    pub(super) fn sync(&mut self) -> bool {
         let fails = std::mem::take(&mut self.fails);
         if fails {
             self.pending.retain(|change| !matches!(change, Change::Write { .. }));
@@ -215,12 +215,12 @@ impl FileState {
     }
 
     /// Makes the next sync fail. The lost writes remain visible.
-    pub fn fail_sync(&mut self) {
+    pub(super) fn fail_sync(&mut self) {
         self.fails = true;
     }
 
     /// Drops lost writes from the visible state, as evicting the page cache would.
-    pub fn reread(&mut self) {
+    pub(super) fn reread(&mut self) {
         if std::mem::take(&mut self.lost) {
             self.now = self.durable.clone();
             self.pending.iter().for_each(|change| self.now.apply(change));
@@ -228,7 +228,7 @@ impl FileState {
     }
 
     /// Silently corrupts one byte on the device.
-    pub fn damage(&mut self, offset: u64, mask: u8) {
+    pub(super) fn damage(&mut self, offset: u64, mask: u8) {
         for image in [&mut self.now, &mut self.durable] {
             let mut byte = [0];
             image.read(&mut byte, offset);
@@ -241,7 +241,7 @@ impl FileState {
     /// The state after a power cut: the durable state plus some of the later changes, in order. Length changes,
     /// allocations and holes go through the file system's journal, so a prefix of those survives. Any subset of the
     /// written pages survives.
-    pub fn cut(&self, random: &mut fastrand::Rng) -> FileState {
+    pub(super) fn cut(&self, random: &mut fastrand::Rng) -> FileState {
         let mut left = self.durable.clone();
         let journal = |change: &Change| !matches!(change, Change::Write { .. });
         let journaled = self.pending.iter().filter(|change| journal(change)).count() as u64;

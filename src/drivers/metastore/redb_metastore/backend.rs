@@ -16,7 +16,7 @@ use rustix::fs::FlockOperation;
 use super::SharedReserve;
 
 /// The state of a database's file that redb does not expose. Shared with the backend.
-pub struct FileStatus {
+pub(crate) struct FileStatus {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
     /// The first failed operation. redb rejects all later ones without repeating the cause.
@@ -30,7 +30,7 @@ pub struct FileStatus {
 
 /// A failed file operation.
 #[derive(Clone)]
-pub struct Failure {
+pub(crate) struct Failure {
     /// The operation that failed.
     pub operation: Operation,
     /// The disk's error.
@@ -39,7 +39,7 @@ pub struct Failure {
 
 /// The kinds of file operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Operation {
+pub(crate) enum Operation {
     Read,
     Write,
     Sync,
@@ -48,7 +48,7 @@ pub enum Operation {
 impl Failure {
     /// Whether the failure leaves the file's content unknown. A read changes nothing. A write that runs out of space
     /// targets either an unreferenced page or, on a copy-on-write file system, the header, which then stays intact.
-    pub fn is_fatal(&self) -> bool {
+    pub(super) fn is_fatal(&self) -> bool {
         match self.operation {
             Operation::Read => false,
             Operation::Write => !matches!(self.error, Error::NoSpace | Error::QuotaExceeded),
@@ -58,7 +58,7 @@ impl Failure {
 }
 
 impl FileStatus {
-    pub fn new(file: Arc<dyn DiskFile>, path: &Path) -> Arc<FileStatus> {
+    pub(super) fn new(file: Arc<dyn DiskFile>, path: &Path) -> Arc<FileStatus> {
         Arc::new(FileStatus {
             path: path.to_owned(),
             file,
@@ -69,39 +69,39 @@ impl FileStatus {
         })
     }
 
-    pub fn path(&self) -> &Path {
+    pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
     /// The file.
-    pub fn file(&self) -> Arc<dyn DiskFile> {
+    pub(super) fn file(&self) -> Arc<dyn DiskFile> {
         self.file.clone()
     }
 
     /// The first failure since the file was opened.
-    pub fn failure(&self) -> Option<Failure> {
+    pub(super) fn failure(&self) -> Option<Failure> {
         self.failure.lock().clone()
     }
 
     /// The bytes read and written since the file was opened: an upper bound on the size of the cache.
-    pub fn moved_bytes(&self) -> u64 {
+    pub(super) fn moved_bytes(&self) -> u64 {
         self.moved_bytes.load(Ordering::Relaxed)
     }
 
     /// Whether corruption has been detected since the file was opened.
-    pub fn is_damaged(&self) -> bool {
+    pub(super) fn is_damaged(&self) -> bool {
         self.damaged.load(Ordering::Relaxed)
     }
 
     /// Records corruption and returns the error for it.
-    pub fn damaged(&self, what: &dyn fmt::Display) -> Error {
+    pub(super) fn damaged(&self, what: &dyn fmt::Display) -> Error {
         self.damaged.store(true, Ordering::Relaxed);
         damaged(&self.path, what)
     }
 
     /// Translates a redb error. redb reports every failure after the first as "previous I/O error", so the original
     /// cause is returned instead.
-    pub fn error(&self, error: StorageError) -> Error {
+    pub(super) fn error(&self, error: StorageError) -> Error {
         match error {
             StorageError::Io(error) if error.kind() == io::ErrorKind::InvalidData => self.damaged(&error),
             StorageError::Io(error) => match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
@@ -115,7 +115,7 @@ impl FileStatus {
     }
 
     /// The first failure of the file, or an error that says `what`.
-    pub fn io(&self, what: &dyn fmt::Display) -> Error {
+    pub(super) fn io(&self, what: &dyn fmt::Display) -> Error {
         match self.failure() {
             Some(failure) => failure.error,
             None => Error::Io(format!("metastore {}: {what}", self.path.display())),
@@ -139,7 +139,7 @@ impl FileStatus {
     }
 
     /// Releases the lock of a database that will not be closed.
-    pub fn unlock(&self) {
+    pub(super) fn unlock(&self) {
         // It does not matter if the lock was not held.
         let _ = self.lock((Bound::Unbounded, Bound::Unbounded), FlockOperation::Unlock);
     }
@@ -168,7 +168,7 @@ impl FileStatus {
 }
 
 /// The storage backend that redb calls.
-pub struct RedbBackend(pub Arc<FileStatus>);
+pub(crate) struct RedbBackend(pub Arc<FileStatus>);
 
 impl fmt::Debug for RedbBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -228,7 +228,7 @@ impl StorageBackend for RedbBackend {
 }
 
 /// The error for a corrupt file.
-pub fn damaged(path: &Path, what: &dyn fmt::Display) -> Error {
+pub(super) fn damaged(path: &Path, what: &dyn fmt::Display) -> Error {
     Error::Corrupt(format!(
         "the metastore {} is damaged or is not a metastore ({what}); restore the data directory from a backup",
         path.display()

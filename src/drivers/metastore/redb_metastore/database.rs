@@ -37,7 +37,7 @@ fn raw(table: Table) -> RawTable {
 }
 
 /// An open database. Closing or dropping it makes its buffered commits durable, unless an operation has failed.
-pub struct RedbDatabase {
+pub(crate) struct RedbDatabase {
     database: Option<Database>,
     status: Arc<FileStatus>,
     /// Each read transaction has a reference.
@@ -48,14 +48,14 @@ pub struct RedbDatabase {
 
 /// Whether to verify the whole file when opening it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Verify {
+pub(crate) enum Verify {
     No,
     UpTo(u64),
     Always,
 }
 
 /// The tables of one read transaction.
-pub struct Tables {
+pub(crate) struct Tables {
     tables: [ReadOnlyTable<&'static [u8], &'static [u8]>; Table::ALL.len()],
     status: Arc<FileStatus>,
     _reader: Arc<()>,
@@ -63,7 +63,7 @@ pub struct Tables {
 
 impl RedbDatabase {
     /// Creates the file at `path` and formats it with empty tables.
-    pub fn format(disk: &dyn Disk, path: &Path, options: &RedbOptions) -> Result<()> {
+    pub(super) fn format(disk: &dyn Disk, path: &Path, options: &RedbOptions) -> Result<()> {
         let file = disk.create(path)?;
         let this = RedbDatabase::start(file, path, options, false)?;
         this.guard(|database| {
@@ -83,13 +83,18 @@ impl RedbDatabase {
     }
 
     /// Opens the file at `path`. Returns the database and its number of commits.
-    pub fn open(disk: &dyn Disk, path: &Path, options: &RedbOptions, verify: Verify) -> Result<(RedbDatabase, u64)> {
+    pub(super) fn open(
+        disk: &dyn Disk,
+        path: &Path,
+        options: &RedbOptions,
+        verify: Verify,
+    ) -> Result<(RedbDatabase, u64)> {
         RedbDatabase::open_file(disk.open(path)?, path, options, verify)
     }
 
     /// Opens a database without modifying `file`: writes stay in memory. Returns the database and its number of
     /// commits.
-    pub fn open_in_memory(
+    pub(super) fn open_in_memory(
         file: Arc<dyn DiskFile>,
         path: &Path,
         options: &RedbOptions,
@@ -136,27 +141,27 @@ impl RedbDatabase {
     }
 
     /// Lets writes take space from `reserve` when the disk is full.
-    pub fn draw_on(&self, reserve: &SharedReserve) {
+    pub(super) fn draw_on(&self, reserve: &SharedReserve) {
         *self.status.reserve.lock() = Some(reserve.clone());
     }
 
     /// The number of open read transactions.
-    pub fn readers(&self) -> usize {
+    pub(super) fn readers(&self) -> usize {
         Arc::strong_count(&self.readers) - 1
     }
 
     /// The size of the records that were deleted since the unused space was last measured.
-    pub fn deleted_bytes(&self) -> u64 {
+    pub(super) fn deleted_bytes(&self) -> u64 {
         self.deleted_bytes.load(Ordering::Relaxed)
     }
 
     /// Starts to count [`RedbDatabase::deleted_bytes`] anew.
-    pub fn forget_deletions(&self) {
+    pub(super) fn forget_deletions(&self) {
         self.deleted_bytes.store(0, Ordering::Relaxed);
     }
 
     /// Measures the disk space of the free pages. That reads the whole file.
-    pub fn unused_bytes(&self) -> Result<u64> {
+    pub(super) fn unused_bytes(&self) -> Result<u64> {
         self.forget_deletions();
         let stats = self.guard(|database| {
             let txn = database.begin_write().map_err(|e| transaction_error(&self.status, e))?;
@@ -166,7 +171,7 @@ impl RedbDatabase {
     }
 
     /// Moves the pages to the start of the file, and truncates it. There must be no read transaction.
-    pub fn compact(&mut self) -> Result<()> {
+    pub(super) fn compact(&mut self) -> Result<()> {
         let Some(database) = &mut self.database else { return Ok(()) };
         match catch_unwind(AssertUnwindSafe(|| database.compact(CompactionMode::Balanced))) {
             Ok(Ok(_)) => Ok(()),
@@ -177,7 +182,7 @@ impl RedbDatabase {
     }
 
     /// The underlying file.
-    pub fn file(&self) -> Arc<dyn DiskFile> {
+    pub(super) fn file(&self) -> Arc<dyn DiskFile> {
         self.status.file()
     }
 
@@ -189,7 +194,7 @@ impl RedbDatabase {
     }
 
     /// Starts a read transaction on the latest state.
-    pub fn tables(&self) -> Result<Tables> {
+    pub(super) fn tables(&self) -> Result<Tables> {
         self.guard(|database| {
             let txn = database.begin_read().map_err(|error| transaction_error(&self.status, error))?;
             Tables::open(&txn, &self.status, &self.readers)
@@ -197,7 +202,7 @@ impl RedbDatabase {
     }
 
     /// Writes `batches` in one transaction, after which the file holds `commits` commits.
-    pub fn commit<'a>(
+    pub(super) fn commit<'a>(
         &self,
         batches: impl IntoIterator<Item = &'a WriteBatch> + Clone,
         commits: u64,
@@ -237,12 +242,12 @@ impl RedbDatabase {
     }
 
     /// The first failure since the file was opened.
-    pub fn failure(&self) -> Option<Failure> {
+    pub(super) fn failure(&self) -> Option<Failure> {
         self.status.failure()
     }
 
     /// Closes the database. Its open read transactions fail from then on.
-    pub fn close(mut self) -> Result<()> {
+    pub(super) fn close(mut self) -> Result<()> {
         let Some(database) = self.take() else { return Ok(()) };
         match catch_unwind(AssertUnwindSafe(|| database.close())) {
             Ok(Ok(())) => Ok(()),
@@ -357,12 +362,12 @@ impl Tables {
     }
 
     /// The size of the file, and an upper bound on how much of it a cache of `limit` bytes holds.
-    pub fn sizes(&self, limit: usize) -> Result<(u64, u64)> {
+    pub(super) fn sizes(&self, limit: usize) -> Result<(u64, u64)> {
         Ok((self.status.file().len()?, self.status.moved_bytes().min(limit as u64)))
     }
 
     /// The value at `key`.
-    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
+    pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         let table = self.table(table)?;
         work::count_records(1);
         match catch_unwind(AssertUnwindSafe(|| ReadableTable::get(table, key))) {
@@ -373,7 +378,14 @@ impl Tables {
     }
 
     /// Visits a range forwards or backwards. `start` is below `end`.
-    pub fn scan(&self, table: Table, start: &[u8], end: &[u8], order: Order, visit: &mut Visitor<'_>) -> Result<()> {
+    pub(super) fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+        order: Order,
+        visit: &mut Visitor<'_>,
+    ) -> Result<()> {
         let table = self.table(table)?;
         let mut visiting = false;
         let done = catch_unwind(AssertUnwindSafe(|| -> std::result::Result<(), StorageError> {
@@ -403,7 +415,7 @@ impl Tables {
 
 /// The direction of a scan.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Order {
+pub(crate) enum Order {
     Ascending,
     Descending,
 }

@@ -70,7 +70,7 @@ impl Drop for ReserveLoan {
 }
 
 /// A placeholder file next to the metastore's.
-pub struct Reserve {
+pub(crate) struct Reserve {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     file: Option<Arc<dyn DiskFile>>,
@@ -88,7 +88,7 @@ pub struct Reserve {
 
 impl Reserve {
     /// Opens or creates the reserve of the metastore at `metastore`. With 0 `bytes` it holds and refuses nothing.
-    pub fn open(disk: Arc<dyn Disk>, metastore: &Path, bytes: u64) -> Reserve {
+    fn open(disk: Arc<dyn Disk>, metastore: &Path, bytes: u64) -> Reserve {
         let path = placeholder_path(metastore);
         let base = bytes.min(disk.space(directory_of(&path)).map_or(0, |space| space.total / BASE_PART_OF_DISK));
         let file = disk.open(&path).ok().filter(|_| base > 0);
@@ -105,7 +105,7 @@ impl Reserve {
     }
 
     /// Replaces a metastore's claim of `old` bytes by one of `new` bytes. On an error it keeps the old one.
-    pub fn claim(&mut self, old: u64, new: u64, claim: SpaceClaim) -> Result<()> {
+    pub(super) fn claim(&mut self, old: u64, new: u64, claim: SpaceClaim) -> Result<()> {
         self.claims = self.claims - old + new;
         if self.is_unsettled {
             self.settle();
@@ -119,12 +119,12 @@ impl Reserve {
     }
 
     /// Ends a metastore's claim.
-    pub fn release(&mut self, bytes: u64) {
+    pub(super) fn release(&mut self, bytes: u64) {
         self.claims -= bytes;
     }
 
     /// Records a durable commit, which may have used some of the disk or of the placeholder.
-    pub fn committed(&mut self) {
+    pub(super) fn committed(&mut self) {
         if self.held < self.base {
             self.settle();
         }
@@ -134,7 +134,7 @@ impl Reserve {
 
     /// Refills the base with `bytes` that a metastore has just freed, before another program takes them. It does not ask
     /// for the free space, which stays at zero on ext4 while the blocks for root are in use.
-    pub fn take_back(&mut self, bytes: u64) {
+    pub(super) fn take_back(&mut self, bytes: u64) {
         if self.held < self.base {
             self.measure();
             // The file system may need a block for the new extent.
@@ -143,17 +143,17 @@ impl Reserve {
     }
 
     /// The number of changes that were refused because they add metadata.
-    pub fn refusals(&self) -> u64 {
+    pub(super) fn refusals(&self) -> u64 {
         self.refusals
     }
 
     /// Whether the disk has no room for new metadata, even once all that is pending has been committed.
-    pub fn is_short(&self) -> bool {
+    pub(super) fn is_short(&self) -> bool {
         self.base > 0 && self.space().is_ok_and(|space| self.affordable(&space) < self.base + self.slack())
     }
 
     /// Frees space for a write of `bytes`. Returns `false` if there is none left.
-    pub fn draw(&mut self, bytes: u64) -> bool {
+    pub(super) fn draw(&mut self, bytes: u64) -> bool {
         self.measure();
         self.file.is_some() && self.held > 0 && self.resize(self.held.saturating_sub(bytes.max(DRAW_BYTES))).is_ok()
     }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 const PAGE: usize = 4096;
 
 /// A file whose changes stay in memory. It holds only the few pages that opening a database writes.
-pub struct ScratchFile {
+pub(crate) struct ScratchFile {
     below: Arc<dyn DiskFile>,
     changes: Mutex<Changes>,
 }
@@ -25,7 +25,7 @@ struct Changes {
 
 impl ScratchFile {
     /// Creates an overlay on `below`, which must not be written in the meantime.
-    pub fn new(below: Arc<dyn DiskFile>) -> Result<ScratchFile> {
+    pub(super) fn new(below: Arc<dyn DiskFile>) -> Result<ScratchFile> {
         let len = below.len()?;
         Ok(ScratchFile { below, changes: Mutex::new(Changes { len, below_len: len, pages: BTreeMap::new() }) })
     }

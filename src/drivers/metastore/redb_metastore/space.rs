@@ -30,12 +30,12 @@ pub(super) struct ReserveShare {
 }
 
 impl ReserveShare {
-    pub fn new(reserve: SharedReserve, database: &RedbDatabase) -> ReserveShare {
+    pub(super) fn new(reserve: SharedReserve, database: &RedbDatabase) -> ReserveShare {
         database.draw_on(&reserve);
         ReserveShare { reserve, claimed_bytes: 0, stored_bytes: stored_bytes(database), answered_refusals: 0 }
     }
 
-    pub fn claim(&mut self, pending: PendingWrites, claim: SpaceClaim) -> Result<()> {
+    pub(super) fn claim(&mut self, pending: PendingWrites, claim: SpaceClaim) -> Result<()> {
         let bytes = pending.commit_bytes(self.stored_bytes);
         self.reserve.0.lock().claim(self.claimed_bytes, bytes, claim)?;
         self.claimed_bytes = bytes;

@@ -5,13 +5,13 @@ use std::ops::Range;
 use nexus_kernel::util::stream_detector::StreamDetector;
 
 /// The size of a frame: the smallest fetch, except for isolated small reads.
-pub const FRAME: u64 = 64 << 10;
+pub(super) const FRAME: u64 = 64 << 10;
 /// Two gaps are fetched with separate requests if at least this many cached frames separate them.
 const MERGE_DISTANCE: u64 = 4;
 
 /// The cached ranges of one blob. A frame consists of one or more units.
 #[derive(Debug)]
-pub struct Frames {
+pub(crate) struct Frames {
     /// Bytes of a unit.
     unit: u64,
     bits: Vec<u64>,
@@ -24,7 +24,7 @@ pub struct Frames {
 
 impl Frames {
     /// An empty map for a blob of `len` bytes. `unit` is capped at the frame size.
-    pub fn new(len: u64, unit: u64) -> Frames {
+    pub(super) fn new(len: u64, unit: u64) -> Frames {
         let unit = unit.clamp(1, FRAME);
         let total = len.div_ceil(unit);
         let bits = vec![0; total.div_ceil(64) as usize];
@@ -32,7 +32,7 @@ impl Frames {
     }
 
     /// The units that hold a range of bytes.
-    pub fn of_bytes(&self, range: &Range<u64>) -> Range<u64> {
+    pub(super) fn of_bytes(&self, range: &Range<u64>) -> Range<u64> {
         range.start / self.unit..range.end.div_ceil(self.unit)
     }
 
@@ -52,7 +52,7 @@ impl Frames {
 
     /// The range to fetch for a read of `units` that misses: whole frames, unless the read is small and nothing near it
     /// has been fetched.
-    pub fn widened(&self, units: &Range<u64>) -> Range<u64> {
+    pub(super) fn widened(&self, units: &Range<u64>) -> Range<u64> {
         let frames = self.frames(units);
         let whole = self.units(&frames);
         let near = self.units(&(frames.start.saturating_sub(1)..frames.end));
@@ -61,24 +61,24 @@ impl Frames {
     }
 
     /// The number of cached units.
-    pub fn present(&self) -> u64 {
+    pub(super) fn present(&self) -> u64 {
         self.present
     }
 
     /// The number of cached bytes in a range.
-    pub fn present_in(&self, range: &Range<u64>) -> u64 {
+    pub(super) fn present_in(&self, range: &Range<u64>) -> u64 {
         let is_present = self.of_bytes(range).filter(|unit| self.has(*unit));
         let bytes = |unit: u64| unit * self.unit..(unit + 1) * self.unit;
         is_present.map(bytes).map(|unit| unit.end.min(range.end).saturating_sub(unit.start.max(range.start))).sum()
     }
 
     /// Whether a unit is cached.
-    pub fn has(&self, frame: u64) -> bool {
+    pub(super) fn has(&self, frame: u64) -> bool {
         self.bits.get((frame / 64) as usize).is_some_and(|word| word >> (frame % 64) & 1 == 1)
     }
 
     /// Marks units as cached or not, and returns how many changed.
-    pub fn set(&mut self, frames: Range<u64>, is_present: bool) -> u64 {
+    pub(super) fn set(&mut self, frames: Range<u64>, is_present: bool) -> u64 {
         let mut changed = 0;
         for frame in frames.start..frames.end.min(self.total) {
             if let Some(word) = self.bits.get_mut((frame / 64) as usize)
@@ -97,13 +97,13 @@ impl Frames {
     }
 
     /// Whether all of these units are cached.
-    pub fn has_all(&self, frames: Range<u64>) -> bool {
+    pub(super) fn has_all(&self, frames: Range<u64>) -> bool {
         frames.into_iter().all(|frame| self.has(frame))
     }
 
     /// The ranges to fetch so that all of these units are cached or in flight. A short cached run between two gaps is
     /// fetched again, to save a request.
-    pub fn gaps(&self, frames: Range<u64>) -> Vec<Range<u64>> {
+    pub(super) fn gaps(&self, frames: Range<u64>) -> Vec<Range<u64>> {
         let mut gaps: Vec<Range<u64>> = Vec::new();
         for frame in frames {
             if self.has(frame) || self.is_loading(&(frame..frame + 1)) {
@@ -122,7 +122,7 @@ impl Frames {
     }
 
     /// The ranges to fetch for the whole blob. Short runs are fetched again even if they are in flight, to save requests.
-    pub fn rest(&self) -> Vec<Range<u64>> {
+    pub(super) fn rest(&self) -> Vec<Range<u64>> {
         let mut gaps = self.gaps(0..self.total);
         gaps.dedup_by(|next, last| {
             let is_near = next.start - last.end < MERGE_DISTANCE * self.per_frame();
@@ -135,29 +135,29 @@ impl Frames {
     }
 
     /// Whether any of these units is in flight.
-    pub fn is_loading(&self, frames: &Range<u64>) -> bool {
+    pub(super) fn is_loading(&self, frames: &Range<u64>) -> bool {
         self.loading.iter().any(|loading| loading.start < frames.end && frames.start < loading.end)
     }
 
     /// Whether anything is being fetched.
-    pub fn is_busy(&self) -> bool {
+    pub(super) fn is_busy(&self) -> bool {
         !self.loading.is_empty()
     }
 
     /// Marks a range of units as in flight.
-    pub fn begin(&mut self, frames: Range<u64>) {
+    pub(super) fn begin(&mut self, frames: Range<u64>) {
         self.loading.push(frames);
     }
 
     /// Marks a range of units as no longer in flight.
-    pub fn end(&mut self, frames: &Range<u64>) {
+    pub(super) fn end(&mut self, frames: &Range<u64>) {
         if let Some(at) = self.loading.iter().position(|loading| loading == frames) {
             self.loading.swap_remove(at);
         }
     }
 
     /// Records a read of these units. Returns the ranges to prefetch, one per request, and marks them as in flight.
-    pub fn read(&mut self, frames: &Range<u64>) -> Vec<Range<u64>> {
+    pub(super) fn read(&mut self, frames: &Range<u64>) -> Vec<Range<u64>> {
         let mut requests = Vec::new();
         for range in self.streams.read(&self.frames(frames)) {
             for gap in self.gaps(self.units(&range)) {
@@ -169,13 +169,13 @@ impl Frames {
     }
 
     /// Cancels a prefetch request that was not sent.
-    pub fn refuse(&mut self, request: &Range<u64>) {
+    pub(super) fn refuse(&mut self, request: &Range<u64>) {
         self.end(request);
         self.streams.retry_later(&self.frames(request));
     }
 
     /// The detector of this blob's access patterns.
-    pub fn streams(&mut self) -> &mut StreamDetector {
+    pub(super) fn streams(&mut self) -> &mut StreamDetector {
         &mut self.streams
     }
 }

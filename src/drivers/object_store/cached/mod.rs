@@ -112,12 +112,13 @@ impl Reads {
 }
 
 impl CachedStore {
-    /// Opens a cache for `store` in `dir`, creating the directory if necessary. Existing cache files are reused.
-    pub fn open(store: Arc<dyn ObjectStore>, dir: &Path, limits: CacheLimits) -> Result<CachedStore> {
+    #[cfg(test)]
+    fn open(store: Arc<dyn ObjectStore>, dir: &Path, limits: CacheLimits) -> Result<CachedStore> {
         CachedStore::within(store, dir, limits, StoreMemory::alone())
     }
 
-    /// Like [`CachedStore::open`], but with a share of a memory limit that covers several stores.
+    /// Opens a cache for `store` in `dir`, creating the directory if necessary. Existing cache files are reused. `memory` is
+    /// its share of a limit that covers several stores.
     pub fn within(
         store: Arc<dyn ObjectStore>,
         dir: &Path,
@@ -129,7 +130,7 @@ impl CachedStore {
     }
 
     /// Creates a prefetcher without a disk cache. Data stays in memory until it is read.
-    pub fn reading_ahead(store: Arc<dyn ObjectStore>, memory: Arc<StoreMemory>) -> Result<CachedStore> {
+    pub(super) fn reading_ahead(store: Arc<dyn ObjectStore>, memory: Arc<StoreMemory>) -> Result<CachedStore> {
         CachedStore::start(store, None, memory)
     }
 

@@ -16,13 +16,13 @@ use crate::disk::page::page_bytes;
 
 /// The granularity of holes in `dir`. A smaller write fills a whole page or block, and the zeros around it would pass
 /// for cached content at the next start.
-pub fn hole_bytes(dir: &Path) -> u64 {
+pub(super) fn hole_bytes(dir: &Path) -> u64 {
     fs::metadata(dir).map_or(0, |meta| meta.blksize()).max(page_bytes() as u64)
 }
 
 /// Returns the id, cached ranges and length of each blob in `dir`, least recently written first. Other files are
 /// ignored.
-pub fn scan(dir: &Path, unit: u64) -> Result<Vec<(BlobId, Frames, u64)>> {
+pub(super) fn scan(dir: &Path, unit: u64) -> Result<Vec<(BlobId, Frames, u64)>> {
     let failed = |error: std::io::Error| Error::from_io(format!("read the cache {}", dir.display()), &error);
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {

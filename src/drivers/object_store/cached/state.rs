@@ -30,7 +30,7 @@ const NEXT_BLOBS: u64 = 16;
 /// The approximate limit on open cache files. The cache may have more blobs than a process can open.
 const MAX_OPEN_FILES: usize = 64;
 
-pub struct State {
+pub(crate) struct State {
     /// Bytes of a unit of [`Frames`].
     pub unit: u64,
     /// Whether there is a cache directory.
@@ -74,10 +74,10 @@ pub struct State {
 
 /// Identifies a chunk by its blob, the generation of the blob's entry, and a serial number. The first unit would not be
 /// unique: an evicted range is fetched again even if an older chunk still overlaps it.
-pub type ChunkId = (BlobId, u64, u64);
+pub(crate) type ChunkId = (BlobId, u64, u64);
 
 /// The cache entry of a blob.
-pub struct Cached {
+pub(crate) struct Cached {
     /// Distinguishes this entry from a later one for the same blob.
     pub generation: u64,
     /// Its file, if that is open.
@@ -126,7 +126,7 @@ enum Writeback {
 }
 
 /// A part of a cached range.
-pub enum Part {
+pub(crate) enum Part {
     /// It is in memory.
     Memory(Bytes),
     /// It is in the file.
@@ -135,7 +135,7 @@ pub enum Part {
 
 impl Cached {
     /// An entry with no chunks in memory.
-    pub fn new(generation: u64, file: Option<Arc<File>>, len: u64, frames: Frames) -> Cached {
+    pub(super) fn new(generation: u64, file: Option<Arc<File>>, len: u64, frames: Frames) -> Cached {
         Cached {
             generation,
             file,
@@ -150,14 +150,14 @@ impl Cached {
     }
 
     /// Whether it has a prefetched chunk that is about to be read.
-    pub fn awaits_reader(&self) -> bool {
+    pub(super) fn awaits_reader(&self) -> bool {
         self.held.iter().any(|held| {
             held.is_prefetched && held.unread > 0 && !held.is_passed && held.fetched_at.elapsed() < READER_TIMEOUT
         })
     }
 
     /// Locates the parts of a cached range, in order, and counts them as read.
-    pub fn parts(&mut self, range: &Range<u64>, unit: u64) -> Vec<Part> {
+    pub(super) fn parts(&mut self, range: &Range<u64>, unit: u64) -> Vec<Part> {
         let (mut parts, mut at) = (Vec::new(), range.start);
         while at < range.end {
             let next = self.held.iter().map(|held| held.units.start * unit).filter(|start| *start > at).min();
@@ -211,7 +211,7 @@ impl Chunk {
 
 impl State {
     /// The state of an empty cache with units of `unit` bytes and a share of a memory limit.
-    pub fn new(unit: u64, has_files: bool, shared: Arc<StoreMemory>) -> State {
+    pub(super) fn new(unit: u64, has_files: bool, shared: Arc<StoreMemory>) -> State {
         State {
             unit,
             has_files,
@@ -241,13 +241,13 @@ impl State {
 
     /// Whether no fetch or writeback is pending.
     #[cfg(test)]
-    pub fn is_settled(&self) -> bool {
+    pub(super) fn is_settled(&self) -> bool {
         let is_busy = self.blobs.values().any(|cached| cached.frames.is_busy());
         !is_busy && self.queue.is_empty() && self.dirty.is_empty() && self.writing == 0
     }
 
     /// Removes and returns a queued request that overlaps `wanted`.
-    pub fn take_queued(&mut self, id: BlobId, wanted: &Range<u64>) -> Option<Range<u64>> {
+    pub(super) fn take_queued(&mut self, id: BlobId, wanted: &Range<u64>) -> Option<Range<u64>> {
         let brings =
             |(of, chunk): &(BlobId, Range<u64>)| *of == id && chunk.start < wanted.end && wanted.start < chunk.end;
         let at = self.queue.iter().position(brings)?;
@@ -255,7 +255,7 @@ impl State {
     }
 
     /// Reserves memory for a prefetch and queues it. Returns `false` if the queue or the memory is full.
-    pub fn enqueue(&mut self, id: BlobId, chunk: &Range<u64>) -> bool {
+    pub(super) fn enqueue(&mut self, id: BlobId, chunk: &Range<u64>) -> bool {
         let fits = self.queue.len() < MAX_QUEUED && self.reserve(self.chunk_bytes(chunk));
         if fits {
             self.queue.push_back((id, chunk.clone()));
@@ -279,28 +279,28 @@ impl State {
 
     /// Feeds a request's duration to the prefetch window. The window is limited to half of the `cache` size, so that
     /// unread data is not evicted.
-    pub fn timed(&mut self, bytes: u64, took: Duration, cache: u64) {
+    pub(super) fn timed(&mut self, bytes: u64, took: Duration, cache: u64) {
         self.depth.record(bytes, took, self.shared.most().min(cache / 2));
     }
 
-    pub fn chunk_bytes(&self, chunk: &Range<u64>) -> u64 {
+    fn chunk_bytes(&self, chunk: &Range<u64>) -> u64 {
         (chunk.end - chunk.start) * self.unit
     }
 
     /// Releases the memory that [`State::enqueue`] reserved.
-    pub fn release(&mut self, chunk: &Range<u64>) {
+    pub(super) fn release(&mut self, chunk: &Range<u64>) {
         let bytes = self.chunk_bytes(chunk).min(self.memory);
         self.memory -= bytes;
         self.shared.give_ahead(bytes);
     }
 
     /// Tries to reserve memory to buffer a chunk that was fetched on demand until it is written.
-    pub fn may_hold(&mut self, chunk: &Range<u64>) -> bool {
+    pub(super) fn may_hold(&mut self, chunk: &Range<u64>) -> bool {
         self.dirty.len() < MAX_DIRTY_CHUNKS && self.reserve(self.chunk_bytes(chunk))
     }
 
     /// Adds a fetched chunk whose memory is reserved, and marks it as cached. `read` bytes of it are already consumed.
-    pub fn hold(&mut self, id: BlobId, units: Range<u64>, bytes: Bytes, read: u64) {
+    pub(super) fn hold(&mut self, id: BlobId, units: Range<u64>, bytes: Bytes, read: u64) {
         let unit = self.unit;
         let Some(cached) = self.blobs.get_mut(&id) else { return self.release(&units) };
         self.bytes += cached.frames.set(units.clone(), true) * unit;
@@ -326,12 +326,12 @@ impl State {
     }
 
     /// The cached bytes that are on disk, or on their way there.
-    pub fn disk_bytes(&self) -> u64 {
+    pub(super) fn disk_bytes(&self) -> u64 {
         self.bytes.saturating_sub(self.memory_only_bytes)
     }
 
     /// Cancels the writeback of the chunk that [`State::hold`] has just added to a blob.
-    pub fn keep_in_memory_only(&mut self, id: BlobId) {
+    pub(super) fn keep_in_memory_only(&mut self, id: BlobId) {
         let Some(held) = self.blobs.get_mut(&id).and_then(|cached| cached.held.last_mut()) else { return };
         held.copy = Writeback::Never;
         self.memory_only_bytes += (held.units.end - held.units.start) * self.unit;
@@ -344,7 +344,7 @@ impl State {
     }
 
     /// Takes the next chunk to write to disk, with its offset in the blob.
-    pub fn next_dirty(&mut self) -> Option<(ChunkId, u64, Bytes)> {
+    pub(super) fn next_dirty(&mut self) -> Option<(ChunkId, u64, Bytes)> {
         while let Some(place) = self.dirty.pop_front() {
             let (id, generation, number) = place;
             let Some(cached) = self.blobs.get_mut(&id).filter(|cached| cached.generation == generation) else {
@@ -360,7 +360,7 @@ impl State {
     }
 
     /// Records the outcome of writing a chunk.
-    pub fn written(&mut self, place: ChunkId, is_cached: bool) {
+    pub(super) fn written(&mut self, place: ChunkId, is_cached: bool) {
         self.writing = self.writing.saturating_sub(1);
         let (id, generation, number) = place;
         let Some(cached) = self.blobs.get_mut(&id).filter(|cached| cached.generation == generation) else { return };
@@ -372,7 +372,7 @@ impl State {
     }
 
     /// Drops a blob's chunks that have been read and need no writeback.
-    pub fn drop_read_chunks(&mut self, id: BlobId) {
+    pub(super) fn drop_read_chunks(&mut self, id: BlobId) {
         let Some(cached) = self.blobs.get(&id) else { return };
         let done = |held: &&Chunk| held.is_settled() && held.unread == 0;
         let places: Vec<_> = cached.held.iter().filter(done).map(|held| (id, cached.generation, held.number)).collect();
@@ -380,14 +380,14 @@ impl State {
     }
 
     /// Drops all chunks that need no writeback.
-    pub fn drop_clean_chunks(&mut self) {
+    pub(super) fn drop_clean_chunks(&mut self) {
         let places: Vec<_> =
             self.held.iter().copied().filter(|place| self.chunk(*place).is_some_and(Chunk::is_settled)).collect();
         places.into_iter().for_each(|place| self.drop_chunk(place));
     }
 
     /// Whether anything is in memory.
-    pub fn is_holding(&self) -> bool {
+    pub(super) fn is_holding(&self) -> bool {
         !self.held.is_empty()
     }
 
@@ -409,7 +409,7 @@ impl State {
     }
 
     /// Invalidates a range of a blob.
-    pub fn distrust(&mut self, id: BlobId, range: &Range<u64>) {
+    pub(super) fn distrust(&mut self, id: BlobId, range: &Range<u64>) {
         let unit = self.unit;
         let Some(cached) = self.blobs.get_mut(&id) else { return };
         let units = cached.frames.of_bytes(range);
@@ -421,7 +421,7 @@ impl State {
     }
 
     /// Forgets a blob.
-    pub fn remove(&mut self, id: BlobId) -> bool {
+    pub(super) fn remove(&mut self, id: BlobId) -> bool {
         let Some(cached) = self.blobs.get(&id) else { return false };
         let places: Vec<_> = cached.held.iter().map(|held| (id, cached.generation, held.number)).collect();
         places.into_iter().for_each(|place| self.drop_chunk(place));
@@ -432,7 +432,7 @@ impl State {
     }
 
     /// Records a blob's open file, and closes the oldest one if there are too many.
-    pub fn opened(&mut self, id: BlobId, file: Arc<File>) {
+    pub(super) fn opened(&mut self, id: BlobId, file: Arc<File>) {
         if let Some(cached) = self.blobs.get_mut(&id) {
             cached.file = Some(file);
             self.open.push_back(id);
@@ -447,7 +447,7 @@ impl State {
 
     /// Records a read and returns the ranges to prefetch. A stream that finished one blob keeps its window when it
     /// starts a blob that was created soon after.
-    pub fn read(&mut self, id: BlobId, wanted: &Range<u64>) -> Vec<Range<u64>> {
+    pub(super) fn read(&mut self, id: BlobId, wanted: &Range<u64>) -> Vec<Range<u64>> {
         let Some(cached) = self.blobs.get_mut(&id) else { return Vec::new() };
         // The order of such reads in the blob is accidental.
         if cached.is_scattered && (wanted.end - wanted.start) * self.unit < FRAME && cached.awaits_reader() {

@@ -12,13 +12,13 @@ use super::frames::Frames;
 use super::state::State;
 
 /// How many separate misses make a blob worth fetching. A strided stream is detected one read earlier.
-pub const MISSES: u32 = 5;
+pub(super) const MISSES: u32 = 5;
 /// Larger blobs are never fetched whole: a few reads say too little about the rest.
-pub const MAX_BLOB_BYTES: u64 = 16 << 20;
+const MAX_BLOB_BYTES: u64 = 16 << 20;
 /// The initial and largest [`Budget`].
-pub const MAX_BUDGET_BYTES: u64 = 128 << 20;
+pub(super) const MAX_BUDGET_BYTES: u64 = 128 << 20;
 /// How many bytes each byte that is read adds to the [`Budget`].
-pub const AMPLIFICATION: u64 = 8;
+pub(super) const AMPLIFICATION: u64 = 8;
 /// The working set is the blobs of the latest reads: this many reads for each blob that the cache can hold.
 const RECENT_READS_PER_BLOB: u64 = 4;
 /// The size of a full segment of a remote store.
@@ -28,7 +28,7 @@ const MIN_RECENT_READS: u64 = 256;
 
 /// The bytes that may be spent on whole blobs. It is a token bucket that reads refill, so random reads of a large file
 /// are amplified by a bounded factor.
-pub struct Budget(u64);
+pub(crate) struct Budget(u64);
 
 impl Default for Budget {
     fn default() -> Budget {
@@ -38,14 +38,14 @@ impl Default for Budget {
 
 impl Budget {
     /// Records a read of `bytes`.
-    pub fn refill(&mut self, bytes: u64) {
+    pub(super) fn refill(&mut self, bytes: u64) {
         self.0 = self.0.saturating_add(bytes.saturating_mul(AMPLIFICATION)).min(MAX_BUDGET_BYTES);
     }
 }
 
 /// What has become of the rest of a blob after a miss.
 #[derive(PartialEq, Eq)]
-pub enum WholeBlob {
+pub(crate) enum WholeBlob {
     NotWorthFetching,
     Queued,
     /// The next miss tries again.

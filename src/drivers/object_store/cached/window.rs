@@ -10,14 +10,14 @@ use nexus_kernel::util::stream_detector::MAX_REQUEST_FRAMES;
 use super::frames::FRAME;
 
 /// The initial and smallest window, memory permitting.
-pub const MIN_WINDOW_BYTES: u64 = 32 << 20;
+pub(super) const MIN_WINDOW_BYTES: u64 = 32 << 20;
 /// The largest window: 64 requests, which leaves the store some for other callers.
 const MAX_WINDOW_BYTES: u64 = 256 << 20;
 /// The window grows while requests finish within this time, and shrinks while they take twice as long.
 const FAST_REQUEST: Duration = Duration::from_secs(1);
 
 /// The limit on prefetched bytes that are queued, in flight or buffered in memory.
-pub struct PrefetchWindow(u64);
+pub(crate) struct PrefetchWindow(u64);
 
 impl Default for PrefetchWindow {
     fn default() -> PrefetchWindow {
@@ -27,17 +27,17 @@ impl Default for PrefetchWindow {
 
 impl PrefetchWindow {
     /// The number of concurrent requests needed to use `limit_bytes` bytes.
-    pub fn requests(limit_bytes: u64) -> usize {
+    pub(super) fn requests(limit_bytes: u64) -> usize {
         (limit_bytes.clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES) / (MAX_REQUEST_FRAMES * FRAME)) as usize
     }
 
     /// The current window.
-    pub fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         self.0
     }
 
     /// Adapts the window after a request for `bytes` that lasted `took`. `limit_bytes` is the memory limit.
-    pub fn record(&mut self, bytes: u64, took: Duration, limit_bytes: u64) {
+    pub(super) fn record(&mut self, bytes: u64, took: Duration, limit_bytes: u64) {
         if took >= 2 * FAST_REQUEST {
             self.0 = self.0.saturating_sub(bytes);
         } else if took < FAST_REQUEST && bytes >= MAX_REQUEST_FRAMES * FRAME / 2 {

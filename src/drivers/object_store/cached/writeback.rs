@@ -17,7 +17,7 @@ use super::state::ChunkId;
 
 /// The alignment of addresses, offsets and lengths for direct I/O: the device's block size, regardless of the page
 /// size. A device with larger blocks rejects the write, which is then buffered.
-pub const ALIGN: usize = 4096;
+pub(super) const ALIGN: usize = 4096;
 /// The minimum time that unread chunks stay in memory.
 const LINGER: Duration = Duration::from_secs(2);
 

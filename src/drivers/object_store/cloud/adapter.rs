@@ -26,7 +26,7 @@ const COPY_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::
 /// How the condition of a PUT to S3 is enforced; an extension of [`PutOptions`]. Without one, the service enforces the
 /// condition if it can, and it is checked beforehand otherwise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fencing {
+pub(crate) enum Fencing {
     /// The service must enforce the condition.
     On,
     /// The condition is checked with a HEAD request, and the PUT has none. Another writer can get in between.
@@ -35,7 +35,7 @@ pub enum Fencing {
 
 /// A client that behaves the same for every service.
 #[derive(Debug)]
-pub struct Adapter<S> {
+pub(crate) struct Adapter<S> {
     inner: S,
     provider: Provider,
     get_form: EtagForm,
@@ -74,7 +74,7 @@ impl EtagForm {
 
 impl<S: ObjectStore> Adapter<S> {
     /// Wraps a client of `provider`.
-    pub fn wrap(inner: S, provider: Provider) -> Arc<dyn ObjectStore> {
+    pub(super) fn wrap(inner: S, provider: Provider) -> Arc<dyn ObjectStore> {
         Arc::new(Adapter { inner, provider, get_form: EtagForm::default(), put_form: EtagForm::default() })
     }
 

@@ -82,7 +82,7 @@ impl CloudOptions {
 }
 
 /// All the clients of one bucket.
-pub struct Parts {
+pub(crate) struct Parts {
     /// The general client.
     pub objects: Arc<dyn ObjectStore>,
     /// The client for paginated listings.
@@ -96,7 +96,7 @@ pub struct Parts {
 }
 
 /// The clients of a store.
-pub struct Clients {
+pub(crate) struct Clients {
     /// The general client.
     pub objects: Arc<dyn ObjectStore>,
     /// See [`Parts::unsigned_client`].
@@ -104,7 +104,7 @@ pub struct Clients {
 }
 
 /// A client for the requests to S3 that are made without the client library.
-pub fn s3_client(options: &CloudOptions) -> object_store::Result<HttpClient> {
+pub(super) fn s3_client(options: &CloudOptions) -> object_store::Result<HttpClient> {
     // `connect_parts` has already reported any mistake in these settings.
     let http = credentials::s3_http(options, &Environment::of_process()).unwrap_or_default();
     let client = http_options(options, &http);
@@ -117,7 +117,7 @@ fn http_options(options: &CloudOptions, http: &HttpSettings) -> ClientOptions {
 }
 
 /// Builds the clients of a store, without sending a request.
-pub fn connect(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Attempts>) -> Result<Clients> {
+pub(super) fn connect(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Attempts>) -> Result<Clients> {
     let only = |objects| Ok(Clients { objects, unsigned_client: None });
     match url.provider {
         Provider::Folder => only(Arc::new(DirectoryStore::new(Path::new(&url.bucket)))),
@@ -128,7 +128,7 @@ pub fn connect(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Attempts>)
 }
 
 /// Builds all the clients of a bucket, without sending a request.
-pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Attempts>) -> Result<Parts> {
+pub(super) fn connect_parts(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Attempts>) -> Result<Parts> {
     // This only fails if a provider is already installed.
     #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
     let _ = rustls::crypto::ring::default_provider().install_default();

@@ -36,13 +36,13 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// Stores objects as files below a directory.
 #[derive(Clone, Debug)]
-pub struct DirectoryStore {
+pub(crate) struct DirectoryStore {
     root: PathBuf,
 }
 
 impl DirectoryStore {
     /// A store in `root`, which need not exist yet.
-    pub fn new(root: &Path) -> DirectoryStore {
+    pub(super) fn new(root: &Path) -> DirectoryStore {
         DirectoryStore { root: root.to_owned() }
     }
 
@@ -51,7 +51,7 @@ impl DirectoryStore {
     }
 
     /// Removes the temporary files of interrupted uploads. Only the owner of the claim may call this.
-    pub fn sweep(&self) {
+    pub(super) fn sweep(&self) {
         for dir in [self.root.clone(), self.root.join(BLOBS)] {
             for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
                 let name = entry.file_name();

@@ -14,9 +14,10 @@ use super::transport::{Cause, Fault};
 const MAX_CHARS: usize = 240;
 
 /// The explanation of an error that [`is_denied`].
-pub const DENIED: &str = "access is denied: the key must be allowed to list, read, write and delete below the prefix";
+pub(super) const DENIED: &str =
+    "access is denied: the key must be allowed to list, read, write and delete below the prefix";
 /// The way out for a service without conditional writes, and its risk.
-pub const NO_FENCING_ADVICE: &str = "To use it anyway, give --no-fencing, and never mount or restore the volume on two \
+pub(super) const NO_FENCING_ADVICE: &str = "To use it anyway, give --no-fencing, and never mount or restore the volume on two \
     machines at once: without fencing, they could overwrite each other's data";
 const NO_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS names an unusable file: it must be the JSON file of \
                        a service account's key";
@@ -36,7 +37,7 @@ const LIBRARY_ERRORS: [(&str, &str); 7] = [
 ];
 
 /// The error for missing credentials. It lists the sources in order, for the provider that `what` names.
-pub fn no_credentials(what: &str) -> String {
+pub(super) fn no_credentials(what: &str) -> String {
     let places = match what.split_once("://").map_or("", |(scheme, _)| scheme) {
         "gs" => {
             "GOOGLE_APPLICATION_CREDENTIALS or GOOGLE_SERVICE_ACCOUNT (files) in its environment, \
@@ -58,7 +59,7 @@ pub fn no_credentials(what: &str) -> String {
 }
 
 /// The kernel's error for one of the client library's. `what` names the store.
-pub fn explain(what: &str, error: &object_store::Error) -> Error {
+pub(super) fn explain(what: &str, error: &object_store::Error) -> Error {
     let unavailable = |why: &str| Error::Unavailable(format!("{what}: {why}"));
     if let object_store::Error::Generic { store: super::credentials::refresh::KEYS, source } = error {
         return unavailable(&source.to_string());
@@ -76,7 +77,7 @@ pub fn explain(what: &str, error: &object_store::Error) -> Error {
 }
 
 /// The kernel's error for a failed request, also one that was sent without the client library.
-pub fn explain_http(what: &str, error: &(dyn StdError + 'static)) -> Error {
+pub(super) fn explain_http(what: &str, error: &(dyn StdError + 'static)) -> Error {
     let Some(fault) = Fault::behind(error) else {
         let text = causes(error).next().unwrap_or(error).to_string();
         let text: String = text.chars().take(MAX_CHARS).collect();
@@ -131,13 +132,13 @@ pub fn explain_http(what: &str, error: &(dyn StdError + 'static)) -> Error {
 
 /// Whether the service has said that these credentials may not do this. That is the one final refusal: every other
 /// error (quota, expired or wrong keys, throttling, an unexplained 403) may pass.
-pub fn is_denied(error: &object_store::Error) -> bool {
+pub(super) fn is_denied(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::PermissionDenied { .. })
         || Fault::behind(error).is_some_and(|fault| matches!(fault.cause, Cause::Denied))
 }
 
 /// Whether an upload was refused for lack of space.
-pub fn is_full(error: &object_store::Error) -> bool {
+pub(super) fn is_full(error: &object_store::Error) -> bool {
     let is_full_disk =
         |error: &io::Error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
     Fault::behind(error).is_some_and(|fault| fault.cause == Cause::Quota)
@@ -145,7 +146,7 @@ pub fn is_full(error: &object_store::Error) -> bool {
 }
 
 /// Whether a service may have refused a request for its form, and not for what it asks.
-pub fn is_unsupported_request(error: &object_store::Error) -> bool {
+pub(super) fn is_unsupported_request(error: &object_store::Error) -> bool {
     // A bucket's policy can demand signed bodies, hence 403.
     let statuses = [StatusCode::BAD_REQUEST, StatusCode::FORBIDDEN, StatusCode::NOT_IMPLEMENTED];
     Fault::behind(error).is_some_and(|fault| {

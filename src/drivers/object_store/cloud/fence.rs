@@ -57,14 +57,6 @@ pub struct Claimant {
     pub file: PathBuf,
 }
 
-impl Claimant {
-    /// Lets the next claim succeed this volume's latest one, whichever data directory made it. Used after a restore.
-    pub fn follow_any(&self) -> Result<()> {
-        let any = Mark { volume: self.volume.clone(), epoch: ANY_EPOCH, word: String::new() };
-        ClaimRecord { before: Some(any.clone()), now: Some(any) }.write(&self.file)
-    }
-}
-
 /// An extra check before a prefix is claimed again by its last owner. [`Error::Corrupt`] rejects the claim. It may
 /// block.
 pub type Precondition = Arc<dyn Fn() -> Result<()> + Send + Sync>;
@@ -74,7 +66,7 @@ pub(super) type Proof = Arc<dyn Fn(CloudStore) -> Result<bool> + Send + Sync>;
 
 /// One daemon's claim on a prefix.
 #[derive(Clone)]
-pub struct Fence {
+pub(crate) struct Fence {
     claimant: Claimant,
     precondition: Option<Precondition>,
     proof: Option<Proof>,
@@ -513,7 +505,8 @@ mod tests {
     fn a_restored_data_directory_succeeds_any_claim_of_its_volume() {
         let dir = tempfile::tempdir().unwrap();
         let claimant = Claimant { volume: "v".into(), word: "w".into(), file: dir.path().join("store") };
-        claimant.follow_any().unwrap();
+        let any = Some(mark("v", ANY_EPOCH, ""));
+        ClaimRecord { before: any.clone(), now: any }.write(&claimant.file).unwrap();
         let record = ClaimRecord::read(&claimant.file).unwrap();
         let decide = |stored: Option<Mark>| decide("s3://b", &claimant, stored.as_ref(), &record);
         assert_eq!(decide(Some(mark("v", 7, "a"))).unwrap().epoch, 8);

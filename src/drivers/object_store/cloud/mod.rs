@@ -41,7 +41,8 @@ use tokio::runtime::{Handle, Runtime};
 
 pub use bucket::{Bucket, ObjectInfo, PAGE_KEYS, Page, Properties};
 pub use connect::CloudOptions;
-pub use fence::{Claimant, Fence, Precondition};
+use fence::Fence;
+pub use fence::{Claimant, Precondition};
 pub use limits::Limiter;
 pub use probe::ProbeStep;
 

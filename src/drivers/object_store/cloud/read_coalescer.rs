@@ -10,14 +10,14 @@ use parking_lot::{Condvar, Mutex};
 /// How long bytes accumulate in the sockets, whose buffers hold several times as much.
 const PAUSE: Duration = Duration::from_millis(1);
 /// A request with at least this many bytes left is long enough for a pause not to matter.
-pub const BULK_BYTES: u64 = 512 << 10;
+pub(super) const BULK_BYTES: u64 = 512 << 10;
 /// A thread that receives this much between two waits does not need to pause.
 const FAST_LINK_BYTES: u64 = 1 << 20;
 
 /// Decides when a store's threads pause before polling the network. They never pause while a latency-sensitive request
 /// is in flight.
 #[derive(Default)]
-pub struct ReadCoalescer {
+pub(crate) struct ReadCoalescer {
     /// Bytes of large responses received since a thread last went idle.
     received: AtomicU64,
     state: Mutex<State>,
@@ -31,25 +31,25 @@ struct State {
 }
 
 /// Prevents pauses until it is dropped.
-pub struct LatencyGuard(Arc<ReadCoalescer>);
+pub(crate) struct LatencyGuard(Arc<ReadCoalescer>);
 
 impl ReadCoalescer {
     /// Ends the current pause, and prevents new ones while the guard lives.
-    pub fn low_latency(self: &Arc<Self>) -> LatencyGuard {
+    pub(super) fn low_latency(self: &Arc<Self>) -> LatencyGuard {
         self.state.lock().low_latency += 1;
         self.interrupted.notify_all();
         LatencyGuard(self.clone())
     }
 
     /// Records that `bytes` of a response have arrived and `left` remain.
-    pub fn received(&self, bytes: u64, left: u64) {
+    pub(super) fn received(&self, bytes: u64, left: u64) {
         if left >= BULK_BYTES {
             self.received.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
     /// Pauses if that is worthwhile. Called by an idle thread before it polls the network.
-    pub fn pause(&self) {
+    pub(super) fn pause(&self) {
         let mut state = self.state.lock();
         if let Some(until) = self.until(&mut state, Instant::now()) {
             self.interrupted.wait_while_until(&mut state, |state| state.low_latency == 0, until);

@@ -14,7 +14,7 @@ use super::{CloudStore, StoreUrl};
 pub(super) struct ReplyDate(Arc<OnceLock<i64>>);
 
 impl ReplyDate {
-    pub fn set_from(&self, headers: &http::HeaderMap) {
+    pub(super) fn set_from(&self, headers: &http::HeaderMap) {
         if let Some(Ok(text)) = headers.get(http::header::DATE).map(|value| value.to_str())
             && let Ok(date) = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text)
         {

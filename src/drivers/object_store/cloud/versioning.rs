@@ -16,13 +16,13 @@ const RULES_INTERVAL: Duration = Duration::from_secs(600);
 
 /// When the object in a reply was written. Only a new one proves what the bucket's setting is now.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Age {
+pub(crate) enum Age {
     New,
     Unknown,
 }
 
 /// What is known about the versions of one store.
-pub struct Versioning {
+pub(crate) struct Versioning {
     url: String,
     /// With a trailing slash, unless it is empty.
     prefix: String,
@@ -39,13 +39,13 @@ struct State {
 }
 
 impl Versioning {
-    pub fn new(url: &StoreUrl, s3: Option<Arc<MultipartCleanup>>) -> Versioning {
+    pub(super) fn new(url: &StoreUrl, s3: Option<Arc<MultipartCleanup>>) -> Versioning {
         let prefix = if url.prefix.is_empty() { String::new() } else { format!("{}/", url.prefix) };
         Versioning { url: url.to_string(), prefix, s3, state: Mutex::default() }
     }
 
     /// Takes note of an object's version id, and reads the lifecycle rules if that is due.
-    pub async fn note(&self, version: Option<&str>, age: Age) {
+    pub(super) async fn note(&self, version: Option<&str>, age: Age) {
         {
             let mut state = self.state.lock();
             if age == Age::New || state.is_on.is_none() {
@@ -65,7 +65,7 @@ impl Versioning {
     }
 
     /// Says that deleted objects stay, and what to do, unless they are known to go.
-    pub fn warning(&self) -> Option<String> {
+    pub(super) fn warning(&self) -> Option<String> {
         let state = self.state.lock();
         if state.is_on != Some(true) || !state.lacks_rule {
             return None;

@@ -19,15 +19,15 @@ use nexus_kernel::ports::object_store::KeyId;
 use super::keys::Cipher;
 
 /// The frame size, which is the same as for checksums and the cache.
-pub const FRAME: u64 = 64 << 10;
+pub(super) const FRAME: u64 = 64 << 10;
 /// Bytes of the footer.
-pub const FOOTER: usize = 96;
+pub(super) const FOOTER: usize = 96;
 /// Bytes of the salt.
-pub const SALT: usize = 32;
+pub(super) const SALT: usize = 32;
 /// Bytes that encryption adds to a frame, and the length of a tag.
-pub const TAG: usize = 16;
+pub(super) const TAG: usize = 16;
 /// The largest supported blob. Its table is 4 MiB.
-pub const MAX_BYTES: u64 = FRAME << 20;
+pub(super) const MAX_BYTES: u64 = FRAME << 20;
 /// Marks a compressed frame in the table.
 const COMPRESSED: u32 = 1 << 31;
 /// The nonce for authenticating the table and footer.
@@ -58,7 +58,7 @@ impl Compression {
     }
 
     /// Compresses a frame. Returns `None` if that does not make it smaller.
-    pub fn compress(self, plain: &[u8]) -> Option<Vec<u8>> {
+    fn compress(self, plain: &[u8]) -> Option<Vec<u8>> {
         let small = match self {
             Compression::None => return None,
             Compression::Lz4 => lz4_flex::block::compress(plain),
@@ -80,7 +80,7 @@ impl Compression {
 
 /// A decoded footer.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Footer {
+pub(crate) struct Footer {
     pub compression: Compression,
     /// The key's id, if the object is encrypted.
     pub key: Option<KeyId>,
@@ -104,12 +104,12 @@ impl Footer {
     }
 
     /// Bytes of table and footer.
-    pub fn tail_len(&self) -> u64 {
+    pub(super) fn tail_len(&self) -> u64 {
         4 * u64::from(self.frames) + FOOTER as u64
     }
 
     /// Table and footer, as they are stored.
-    pub fn encode(&self, table: &[u32], id: BlobId, cipher: Option<&Cipher>) -> Option<Vec<u8>> {
+    pub(super) fn encode(&self, table: &[u32], id: BlobId, cipher: Option<&Cipher>) -> Option<Vec<u8>> {
         let mut out: Vec<u8> = table.iter().flat_map(|entry| entry.to_be_bytes()).collect();
         out.extend(self.head());
         let mut tag = Vec::new();
@@ -125,7 +125,7 @@ impl Footer {
     }
 
     /// Parses the last bytes of an object. The result is not yet authenticated.
-    pub fn parse(bytes: &[u8; FOOTER]) -> Result<Footer, &'static str> {
+    pub(super) fn parse(bytes: &[u8; FOOTER]) -> Result<Footer, &'static str> {
         let mut rest = bytes.as_slice();
         let mut take = |n: usize| -> &[u8] {
             let (head, tail) = rest.split_at_checked(n).unwrap_or_default();
@@ -159,7 +159,12 @@ impl Footer {
     }
 
     /// Authenticates the table and footer at the end of an object, and returns the table.
-    pub fn open_table(&self, tail: &[u8], id: BlobId, cipher: Option<&Cipher>) -> Result<Vec<u32>, &'static str> {
+    pub(super) fn open_table(
+        &self,
+        tail: &[u8],
+        id: BlobId,
+        cipher: Option<&Cipher>,
+    ) -> Result<Vec<u32>, &'static str> {
         let (body, tag) = tail.split_at_checked(tail.len().saturating_sub(TAG)).ok_or("it is truncated")?;
         let genuine = match cipher {
             Some(cipher) => cipher.open(FOOTER_MESSAGE, &context(id, body), &mut tag.to_vec()).is_some(),
@@ -178,7 +183,13 @@ impl Footer {
     }
 
     /// Encodes frame `n`. Returns its table entry and its stored bytes.
-    pub fn encode_frame(&self, n: u64, plain: &[u8], id: BlobId, cipher: Option<&Cipher>) -> Option<(u32, Vec<u8>)> {
+    pub(super) fn encode_frame(
+        &self,
+        n: u64,
+        plain: &[u8],
+        id: BlobId,
+        cipher: Option<&Cipher>,
+    ) -> Option<(u32, Vec<u8>)> {
         let small = self.compression.compress(plain);
         let flag = if small.is_some() { COMPRESSED } else { 0 };
         let mut stored = small.unwrap_or_else(|| plain.to_vec());
@@ -191,7 +202,7 @@ impl Footer {
     }
 
     /// Decodes frame `n`. Returns `None` if it is corrupt or fails authentication.
-    pub fn decode_frame(
+    pub(super) fn decode_frame(
         &self,
         n: u64,
         entry: u32,
@@ -221,7 +232,7 @@ impl Footer {
 }
 
 /// The stored length in a table entry.
-pub fn stored_len(entry: u32) -> u64 {
+pub(super) fn stored_len(entry: u32) -> u64 {
     u64::from(entry & !COMPRESSED)
 }
 

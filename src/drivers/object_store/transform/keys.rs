@@ -23,7 +23,7 @@ const ROUNDS: u8 = 8;
 
 /// A secret of 32 bytes.
 #[derive(Clone)]
-pub struct Key {
+pub(crate) struct Key {
     master: [u8; KEY_BYTES],
     id: KeyId,
 }
@@ -52,13 +52,13 @@ fn derive<const N: usize>(master: &[u8], salt: &[u8], purpose: &[&[u8]]) -> Opti
 
 impl Key {
     /// A key from its bytes.
-    pub fn new(master: [u8; KEY_BYTES]) -> Option<Key> {
+    fn new(master: [u8; KEY_BYTES]) -> Option<Key> {
         let id = derive(&master, &[], &[b"nexus key id"])?;
         Some(Key { master, id })
     }
 
     /// The key's public id.
-    pub fn id(&self) -> KeyId {
+    pub(super) fn id(&self) -> KeyId {
         self.id
     }
 
@@ -170,12 +170,12 @@ pub(super) struct Cipher(LessSafeKey);
 
 impl Cipher {
     /// Encrypts in place, and adds the tag.
-    pub fn seal(&self, number: u64, context: &[u8], data: &mut Vec<u8>) -> Option<()> {
+    pub(super) fn seal(&self, number: u64, context: &[u8], data: &mut Vec<u8>) -> Option<()> {
         self.0.seal_in_place_append_tag(nonce(number), Aad::from(context), data).ok()
     }
 
     /// Decrypts in place. Returns `None` if authentication fails.
-    pub fn open<'d>(&self, number: u64, context: &[u8], data: &'d mut [u8]) -> Option<&'d mut [u8]> {
+    pub(super) fn open<'d>(&self, number: u64, context: &[u8], data: &'d mut [u8]) -> Option<&'d mut [u8]> {
         self.0.open_in_place(nonce(number), Aad::from(context), data).ok()
     }
 }
@@ -192,7 +192,7 @@ fn nonce(number: u64) -> Nonce {
 pub(super) struct NameCipher(hmac::Key);
 
 impl NameCipher {
-    pub fn encrypt(&self, id: BlobId) -> BlobId {
+    pub(super) fn encrypt(&self, id: BlobId) -> BlobId {
         let (mut left, mut right) = halves(id.0);
         for round in 0..ROUNDS {
             (left, right) = (right, left ^ self.round(round, right));
@@ -200,7 +200,7 @@ impl NameCipher {
         BlobId(whole(left, right))
     }
 
-    pub fn decrypt(&self, hidden: BlobId) -> BlobId {
+    pub(super) fn decrypt(&self, hidden: BlobId) -> BlobId {
         let (mut left, mut right) = halves(hidden.0);
         for round in (0..ROUNDS).rev() {
             (left, right) = (right ^ self.round(round, left), left);

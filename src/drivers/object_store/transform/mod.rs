@@ -25,8 +25,8 @@ use ring::rand::{SecureRandom, SystemRandom};
 
 pub use format::Compression;
 use format::{FOOTER, FRAME, Footer, SALT, stored_len};
+pub use keys::KeyRing;
 use keys::{Cipher, NameCipher};
-pub use keys::{Key, KeyRing};
 
 /// How much of an object's end is read before its table's length is known. It is enough for a 64 MiB blob.
 const TAIL: u64 = 4 * 1024 + FOOTER as u64;

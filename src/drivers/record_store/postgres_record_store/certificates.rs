@@ -16,7 +16,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Version};
 const MAX_INTERMEDIATES: u32 = 4;
 
 #[derive(Debug)]
-pub struct Verifier {
+pub(crate) struct Verifier {
     /// If there are none, any certificate is accepted.
     roots: Vec<CertificateDer<'static>>,
     anchors: RootCertStore,
@@ -25,7 +25,7 @@ pub struct Verifier {
 }
 
 impl Verifier {
-    pub fn new(
+    pub(super) fn new(
         roots: Vec<CertificateDer<'static>>,
         checks_name: bool,
         algorithms: WebPkiSupportedAlgorithms,

@@ -29,10 +29,10 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 const IDLE_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The schema for the tables of a database that has others already, as an expression. PostgreSQL ignores it in the
 /// search path while it does not exist.
-pub const OWN_SCHEMA: &str = "quote_ident('nexus_' || current_schema())";
+pub(super) const OWN_SCHEMA: &str = "quote_ident('nexus_' || current_schema())";
 
 /// What all connections to one server share.
-pub struct Server {
+pub(crate) struct Server {
     name: String,
     options: Options,
     tls: MakeRustlsConnect,
@@ -45,7 +45,7 @@ pub struct Server {
 
 impl Server {
     /// Starts the runtime. `name` begins every error message.
-    pub fn new(name: String, options: Options) -> CodedResult<Server> {
+    pub(super) fn new(name: String, options: Options) -> CodedResult<Server> {
         let tls = options.tls.connector()?;
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("nexus-postgres").enable_all().build();
         let runtime = runtime.context("cannot start a thread")?;
@@ -60,17 +60,17 @@ impl Server {
     }
 
     /// How long the server may take to respond to a request.
-    pub fn response_timeout(&self) -> Duration {
+    pub(super) fn response_timeout(&self) -> Duration {
         self.options.query_timeout + RESPONSE_MARGIN
     }
 
     /// An error about this server.
-    pub fn error(&self, problem: impl fmt::Display) -> Error {
+    pub(super) fn error(&self, problem: impl fmt::Display) -> Error {
         Error::Io(format!("{}: {problem}", self.name))
     }
 
     /// Connects to the first host that is a primary. A standby could show rights that have been revoked.
-    pub fn connect(&self) -> Attempt<Connection> {
+    pub(super) fn connect(&self) -> Attempt<Connection> {
         let mut failure = Failure::TimedOut;
         for host in &self.options.hosts {
             match self.connect_to(host) {
@@ -169,7 +169,7 @@ impl Drop for Server {
 }
 
 /// A session on the server.
-pub struct Connection {
+pub(crate) struct Connection {
     client: Client,
     /// The task that reads and writes the socket.
     task: AbortHandle,
@@ -181,23 +181,23 @@ pub struct Connection {
 
 impl Connection {
     /// Runs one of the driver's own statements.
-    pub fn control(&mut self, server: &Server, sql: &str) -> Attempt<()> {
+    pub(super) fn control(&mut self, server: &Server, sql: &str) -> Attempt<()> {
         server.respond(&mut self.is_waiting, self.client.batch_execute(sql))
     }
 
     /// Begins a transaction. The connection is unusable after any failure: a proxy may lead it to a standby by now.
-    pub fn begin(&mut self, server: &Server) -> Attempt<()> {
+    pub(super) fn begin(&mut self, server: &Server) -> Attempt<()> {
         let begin = format!("BEGIN ISOLATION LEVEL SERIALIZABLE READ WRITE; {}", self.settings);
         self.control(server, &begin).map_err(give_up)
     }
 
     /// Rolls the transaction back. The connection is unusable after any failure.
-    pub fn roll_back(&mut self, server: &Server) -> Attempt<()> {
+    pub(super) fn roll_back(&mut self, server: &Server) -> Attempt<()> {
         self.control(server, "ROLLBACK").map_err(give_up)
     }
 
     /// Runs a statement that returns no rows, and returns the number of rows that it changed.
-    pub fn execute(&mut self, server: &Server, sql: &str, params: &[Value]) -> Attempt<u64> {
+    pub(super) fn execute(&mut self, server: &Server, sql: &str, params: &[Value]) -> Attempt<u64> {
         let sql = translate(server, sql, params)?;
         match server.respond(&mut self.is_waiting, run(&self.client, &sql, params))? {
             Outcome { rows, changed } if rows.is_empty() => Ok(changed),
@@ -206,13 +206,13 @@ impl Connection {
     }
 
     /// Runs a query in the open transaction.
-    pub fn query(&mut self, server: &Server, sql: &str, params: &[Value]) -> Attempt<Vec<Row>> {
+    pub(super) fn query(&mut self, server: &Server, sql: &str, params: &[Value]) -> Attempt<Vec<Row>> {
         let sql = translate(server, sql, params)?;
         server.respond(&mut self.is_waiting, run(&self.client, &sql, params))?.values(server)
     }
 
     /// Runs a query in a read-only transaction of its own, in one round trip.
-    pub fn query_alone(&mut self, server: &Server, sql: &str, params: &[Value]) -> Attempt<Vec<Row>> {
+    pub(super) fn query_alone(&mut self, server: &Server, sql: &str, params: &[Value]) -> Attempt<Vec<Row>> {
         let sql = translate(server, sql, params)?;
         let begin = format!("BEGIN READ ONLY; {}", self.settings);
         let client = &self.client;

@@ -18,7 +18,7 @@ const DEFAULT_SOCKET_DIR: &str = "/var/run/postgresql";
 const DEFAULT_PORT: u16 = 5432;
 
 /// How to connect to a server.
-pub struct Options {
+pub(crate) struct Options {
     /// One for each host, in the order in which they are tried.
     pub hosts: Vec<Config>,
     pub tls: TlsOptions,
@@ -29,7 +29,7 @@ pub struct Options {
 }
 
 impl Options {
-    pub fn parse(url: &ServerUrl, environment: Environment<'_>) -> CodedResult<Options> {
+    pub(super) fn parse(url: &ServerUrl, environment: Environment<'_>) -> CodedResult<Options> {
         let mut given = Parameters::parse(url, environment)?;
         let tls = TlsOptions::take(&mut given, environment)?;
         // For libpq, zero means no limit. Here every wait has one.
@@ -125,7 +125,7 @@ fn take_hosts(given: &mut Parameters, common: &Config) -> CodedResult<Vec<Config
 }
 
 /// Describes an error with its cause. The details of a server's error are left out, since they quote stored values.
-pub fn describe(error: &tokio_postgres::Error) -> String {
+pub(super) fn describe(error: &tokio_postgres::Error) -> String {
     match (error.as_db_error(), error.source()) {
         (Some(error), _) => error.message().to_owned(),
         (None, Some(cause)) => format!("{error}: {cause}"),

@@ -8,7 +8,7 @@ use crate::server::ServerUrl;
 use crate::server::url::percent_decode;
 
 /// Looks up an environment variable.
-pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(crate) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// The variables that stand in for missing parameters. Those that could lead a URL to another database are left out.
 const VARIABLES: [(&str, &str); 5] = [
@@ -20,11 +20,11 @@ const VARIABLES: [(&str, &str); 5] = [
 ];
 
 /// The parameters that nobody has taken yet. An empty value counts as none.
-pub struct Parameters(BTreeMap<String, String>);
+pub(crate) struct Parameters(BTreeMap<String, String>);
 
 impl Parameters {
     /// Parses a URL. Its query overrides its other parts, and both override the environment.
-    pub fn parse(url: &ServerUrl, environment: Environment<'_>) -> CodedResult<Parameters> {
+    pub(super) fn parse(url: &ServerUrl, environment: Environment<'_>) -> CodedResult<Parameters> {
         let rest = url.expose().strip_prefix("postgres://").or(url.expose().strip_prefix("postgresql://"));
         let rest = rest.ok_or_else(|| error!(InvalidInput, "expected a URL such as postgres://USER@HOST/DATABASE"))?;
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
@@ -60,24 +60,24 @@ impl Parameters {
         Ok(Parameters(all))
     }
 
-    pub fn take(&mut self, name: &str) -> Option<String> {
+    pub(super) fn take(&mut self, name: &str) -> Option<String> {
         self.0.remove(name)
     }
 
     /// Takes a value that is a list with commas.
-    pub fn take_list(&mut self, name: &str) -> Vec<String> {
+    pub(super) fn take_list(&mut self, name: &str) -> Vec<String> {
         self.take(name).map_or_else(Vec::new, |list| list.split(',').map(str::to_owned).collect())
     }
 
     /// Takes a number. As in libpq, one below zero means the same as zero.
-    pub fn take_number(&mut self, name: &str) -> CodedResult<Option<u32>> {
+    pub(super) fn take_number(&mut self, name: &str) -> CodedResult<Option<u32>> {
         let parse =
             |text: String| text.trim().parse::<i32>().map_err(|_| error!(InvalidInput, "{name} must be a number"));
         Ok(self.take(name).map(parse).transpose()?.map(|number| number.max(0).unsigned_abs()))
     }
 
     /// Takes a value that must be one of `choices`, and returns what that stands for.
-    pub fn take_choice<T: Copy>(&mut self, name: &str, choices: &[(&str, T)]) -> CodedResult<Option<T>> {
+    pub(super) fn take_choice<T: Copy>(&mut self, name: &str, choices: &[(&str, T)]) -> CodedResult<Option<T>> {
         let Some(value) = self.take(name) else { return Ok(None) };
         let words: Vec<_> = choices.iter().map(|(word, _)| *word).collect();
         match choices.iter().find(|(word, _)| word.eq_ignore_ascii_case(&value)) {
@@ -89,7 +89,7 @@ impl Parameters {
     }
 
     /// Fails if a parameter is left. Ignoring one could drop a check that the user has asked for.
-    pub fn finish(self) -> CodedResult<()> {
+    pub(super) fn finish(self) -> CodedResult<()> {
         self.0.keys().next().map_or(Ok(()), |name| Err(error!(InvalidInput, "the parameter {name:?} is not supported")))
     }
 }

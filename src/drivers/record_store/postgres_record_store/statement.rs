@@ -24,7 +24,7 @@ const RESERVED: [&str; 14] = [
 const MAX_PARAMETERS: usize = i16::MAX as usize;
 
 /// Returns `sql` in the server's syntax, or why it cannot run with this number of parameters.
-pub fn translate(sql: &str, given: usize) -> CodedResult<String> {
+pub(super) fn translate(sql: &str, given: usize) -> CodedResult<String> {
     let (mut translated, mut rest) = (String::with_capacity(sql.len()), sql);
     let (mut keyword, mut wanted) = (None, 0);
     while let Some((token, after)) = rest.split_at_checked(token_len(rest)).filter(|(token, _)| !token.is_empty()) {

@@ -37,7 +37,7 @@ const LEVELS: [(&str, Level); 6] = [
 const VERSIONS: [(&str, u8); 4] = [("TLSv1", 0), ("TLSv1.1", 1), ("TLSv1.2", 2), ("TLSv1.3", 3)];
 
 /// Whether and how connections are encrypted.
-pub struct TlsOptions {
+pub(crate) struct TlsOptions {
     pub mode: SslMode,
     /// A PEM file of trusted authorities. Without any trusted ones, the server is not authenticated.
     root_file: Option<PathBuf>,
@@ -55,7 +55,7 @@ struct ClientFiles {
 }
 
 impl TlsOptions {
-    pub fn take(given: &mut Parameters, environment: Environment<'_>) -> CodedResult<TlsOptions> {
+    pub(super) fn take(given: &mut Parameters, environment: Environment<'_>) -> CodedResult<TlsOptions> {
         let root = given.take("sslrootcert");
         let names_system = root.as_deref() == Some("system");
         let level = given.take_choice("sslmode", &LEVELS)?;
@@ -102,7 +102,7 @@ impl TlsOptions {
     }
 
     /// Reads the certificates, and creates a connector.
-    pub fn connector(&self) -> CodedResult<MakeRustlsConnect> {
+    pub(super) fn connector(&self) -> CodedResult<MakeRustlsConnect> {
         #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots =

@@ -10,7 +10,7 @@ use tokio_postgres::types::{FromSql, IsNull, ToSql, Type, to_sql_checked};
 type Converted<T> = Result<T, Box<dyn Error + Sync + Send>>;
 
 /// The type that a parameter is declared with. The server infers the type of a NULL.
-pub fn type_of(value: &Value) -> Type {
+pub(super) fn type_of(value: &Value) -> Type {
     match value {
         Value::Null => Type::UNKNOWN,
         Value::Integer(_) => Type::INT8,
@@ -21,7 +21,7 @@ pub fn type_of(value: &Value) -> Type {
 }
 
 /// A parameter that was declared with [`type_of`].
-pub struct Parameter<'a>(pub &'a Value);
+pub(crate) struct Parameter<'a>(pub &'a Value);
 
 /// The client logs parameters at the debug level, and they may be secrets.
 impl fmt::Debug for Parameter<'_> {
@@ -49,7 +49,7 @@ impl ToSql for Parameter<'_> {
 }
 
 /// A column of a result. A boolean becomes 0 or 1, as in SQLite.
-pub struct Column(pub Value);
+pub(crate) struct Column(pub Value);
 
 impl FromSql<'_> for Column {
     fn from_sql(kind: &Type, raw: &[u8]) -> Converted<Column> {

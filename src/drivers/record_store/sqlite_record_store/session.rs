@@ -22,7 +22,7 @@ const MAX_CACHED_STATEMENTS: usize = 128;
 const MAX_CACHED_SQL_BYTES: usize = 4096;
 
 /// A connection that runs callers' statements.
-pub struct Session {
+pub(crate) struct Session {
     name: String,
     connection: Connection,
     /// Whether the running statement is the driver's own rather than a caller's.
@@ -31,7 +31,7 @@ pub struct Session {
 
 impl Session {
     /// Sets up a connection that was just opened. `name` appears in every error message.
-    pub fn new(name: String, opened: rusqlite::Result<Connection>) -> Result<Session> {
+    pub(super) fn new(name: String, opened: rusqlite::Result<Connection>) -> Result<Session> {
         let mut connection = opened.map_err(|error| translate(&name, error))?;
         let own = Arc::new(AtomicBool::new(false));
         let seen = own.clone();
@@ -52,7 +52,7 @@ impl Session {
     }
 
     /// Runs the driver's own statements, which bypass the authorizer and so must not be cached.
-    pub fn own<T>(&self, work: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T> {
+    pub(super) fn own<T>(&self, work: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T> {
         self.own.store(true, Ordering::Relaxed);
         let result = work(&self.connection);
         self.own.store(false, Ordering::Relaxed);
@@ -60,12 +60,12 @@ impl Session {
     }
 
     /// Whether a transaction is open.
-    pub fn is_in_transaction(&self) -> bool {
+    pub(super) fn is_in_transaction(&self) -> bool {
         !self.connection.is_autocommit()
     }
 
     /// Runs a query. Outside a transaction, it must be read-only.
-    pub fn query(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
+    pub(super) fn query(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
         self.with_statement(sql, params, |statement| {
             if !self.is_in_transaction() && !statement.readonly() {
                 return Err(self.refuse("a statement that changes something needs a transaction"));
@@ -75,7 +75,7 @@ impl Session {
     }
 
     /// Runs a statement that returns no rows, and returns the number of rows that it changed.
-    pub fn execute(&self, sql: &str, params: &[Value]) -> Result<u64> {
+    pub(super) fn execute(&self, sql: &str, params: &[Value]) -> Result<u64> {
         self.with_statement(sql, params, |statement| {
             if statement.column_count() > 0 {
                 return Err(self.refuse("a statement that returns rows must be run as a query"));
@@ -138,7 +138,7 @@ impl Session {
     }
 
     /// An error about this database.
-    pub fn refuse(&self, what: impl std::fmt::Display) -> Error {
+    pub(super) fn refuse(&self, what: impl std::fmt::Display) -> Error {
         Error::Io(format!("record store {}: {what}", self.name))
     }
 }

@@ -8,7 +8,7 @@ use sqlite_vec as _;
 
 /// Registers the functions with this connection only, so that a program's other SQLite connections do not change.
 #[expect(unsafe_code, reason = "sqlite-vec has only a C entry point")]
-pub fn register(connection: &Connection) -> rusqlite::Result<()> {
+pub(super) fn register(connection: &Connection) -> rusqlite::Result<()> {
     unsafe extern "C" {
         fn sqlite3_vec_init(db: *mut ffi::sqlite3, message: *mut *mut c_char, api: *const c_void) -> c_int;
     }

@@ -1,6 +1,6 @@
 //! [`Delta`]: the differences between two trees, found from the inodes that changed and not by walking the trees.
 
-pub mod renames;
+pub(super) mod renames;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -17,7 +17,7 @@ use super::types::{ChangeStatus, PathChange};
 
 /// One difference. An added or deleted directory comes with a change for everything in it.
 #[derive(Clone)]
-pub enum Change {
+pub(crate) enum Change {
     Added(Entry),
     Deleted(Entry),
     Paired(Pair),
@@ -25,7 +25,7 @@ pub enum Change {
 
 /// An old entry and its new counterpart. Both are directories, or neither is.
 #[derive(Clone)]
-pub struct Pair {
+pub(crate) struct Pair {
     pub old: Entry,
     pub new: Entry,
     pub moved: bool,
@@ -37,14 +37,14 @@ pub struct Pair {
 
 impl Change {
     /// Returns the new entry if there is one, and otherwise the old.
-    pub fn entry(&self) -> &Entry {
+    pub(super) fn entry(&self) -> &Entry {
         match self {
             Change::Added(entry) | Change::Deleted(entry) | Change::Paired(Pair { new: entry, .. }) => entry,
         }
     }
 
     /// Describes the change, unless it concerns only times or hard links.
-    pub fn reported(&self) -> Option<PathChange> {
+    pub(super) fn reported(&self) -> Option<PathChange> {
         let (status, old, new) = match self {
             Change::Added(new) => (ChangeStatus::Added, None, Some(new)),
             Change::Deleted(old) => (ChangeStatus::Deleted, Some(old), None),
@@ -71,7 +71,7 @@ impl Change {
 
 /// What counts as a difference.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     /// Times do not count, and a deleted file with much of the content of an added one is a rename.
     Compare,
     /// Modification times count.
@@ -81,7 +81,7 @@ pub enum Purpose {
 }
 
 #[derive(Clone)]
-pub struct Delta {
+pub(crate) struct Delta {
     /// Sorted by path, so a directory comes before its entries. At one path, a deletion comes first.
     pub changes: Vec<Change>,
     /// The top-most ignored paths with changes, and the mount points.
@@ -93,7 +93,12 @@ pub struct Delta {
 impl Delta {
     /// Compares two trees. `changed` must include every inode whose record or names differ, except those that differ
     /// only because a directory above them entered or left the tree.
-    pub fn new(old: &Tree, new: &Tree, changed: impl IntoIterator<Item = Ino>, purpose: Purpose) -> Result<Delta> {
+    pub(super) fn new(
+        old: &Tree,
+        new: &Tree,
+        changed: impl IntoIterator<Item = Ino>,
+        purpose: Purpose,
+    ) -> Result<Delta> {
         let identity = if purpose == Purpose::Undo { Identity::Inode } else { Identity::Path };
         let left_out = old.filter.selected_mount_points().cloned().collect();
         let mut builder = Builder {
@@ -121,7 +126,7 @@ impl Delta {
     }
 
     /// Puts the changes in the order that [`Delta::changes`] states.
-    pub fn sort(&mut self) {
+    pub(super) fn sort(&mut self) {
         let is_kept = |change: &Change| !matches!(change, Change::Deleted(_));
         self.changes.sort_by(|a, b| (&a.entry().path, is_kept(a)).cmp(&(&b.entry().path, is_kept(b))));
     }
@@ -279,7 +284,7 @@ impl Builder<'_> {
 }
 
 /// Returns the paths of an inode that take part, in order.
-pub fn selected_paths(tree: &Tree, ino: Ino) -> Result<Vec<Vec<u8>>> {
+pub(super) fn selected_paths(tree: &Tree, ino: Ino) -> Result<Vec<Vec<u8>>> {
     let entries = tree.entries_of(ino)?;
     Ok(entries.iter().filter(|entry| entry.scope.is_selected()).map(|entry| entry.path.clone()).collect())
 }

@@ -5,10 +5,10 @@ use nexus_kernel::Result;
 use crate::changes::tree::{Entry, Tree};
 use crate::rules::renames::{self, Unpaired};
 
-pub type Rename = renames::Rename<Entry>;
+pub(crate) type Rename = renames::Rename<Entry>;
 
 /// Pairs deleted files of `old` with added files of `new`. All must be regular, and not empty.
-pub fn find(old: &Tree, new: &Tree, deleted: Vec<Entry>, added: Vec<Entry>) -> Result<Vec<Rename>> {
+pub(crate) fn find(old: &Tree, new: &Tree, deleted: Vec<Entry>, added: Vec<Entry>) -> Result<Vec<Rename>> {
     let in_tree = |tree, entries: Vec<Entry>| entries.into_iter().map(|entry| InTree { tree, entry }).collect();
     let found = renames::find(in_tree(old, deleted), in_tree(new, added))?;
     Ok(found.into_iter().map(|rename| Rename { old: rename.old.entry, new: rename.new.entry }).collect())

@@ -19,7 +19,7 @@ const CLEAN_MERGE_KEEP_SECS: u64 = 24 * 60 * 60;
 
 /// What a patch's own snapshot precedes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Before {
+pub(crate) enum Before {
     /// A restore or an undo.
     Restore,
     /// A merge that resolves or marks conflicts.
@@ -29,7 +29,7 @@ pub enum Before {
 }
 
 /// Applies a patch that first takes a snapshot of `home`, and returns the snapshot's name.
-pub fn apply_with_snapshot(
+pub(super) fn apply_with_snapshot(
     manager: &SnapshotManager,
     timeline: &Timeline,
     home: Ino,

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 const MAX_ATTEMPTS: usize = 16;
 
 /// Why an attempt failed.
-pub enum Failure {
+pub(crate) enum Failure {
     Kernel(KernelError),
     /// A reason that does not name the operation yet.
     Obstacle(CodedError),
@@ -31,7 +31,7 @@ impl From<Error> for Failure {
     }
 }
 
-pub type Attempt<T> = std::result::Result<T, Failure>;
+pub(crate) type Attempt<T> = std::result::Result<T, Failure>;
 
 impl Catalog {
     /// Runs `attempt` until its files hold still. Errors call the operation `action`.

@@ -28,7 +28,7 @@ use crate::rules::ignore::Environment;
 use crate::types::Selector;
 
 /// Two views, and a superset of the inodes that differ between them.
-pub struct Comparison {
+pub(crate) struct Comparison {
     pub old: View,
     pub new: View,
     pub changed: BTreeSet<Ino>,

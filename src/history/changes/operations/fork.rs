@@ -15,7 +15,7 @@ use crate::changes::types::{MergeOptions, MergeOrigin};
 use crate::error::Error;
 
 /// A branch and what it merges with.
-pub struct Fork {
+pub(crate) struct Fork {
     pub branch: Timeline,
     pub parent: Timeline,
     /// The snapshot of the parent that the branch started from.
@@ -25,12 +25,12 @@ pub struct Fork {
 }
 
 impl Fork {
-    pub fn id(&self) -> KernelResult<BranchId> {
+    pub(super) fn id(&self) -> KernelResult<BranchId> {
         Ok(self.branch.branch.as_ref().ok_or(KernelError::Invalid)?.0.id)
     }
 
     /// Returns the directory that the branch merges into.
-    pub fn home(&self) -> Attempt<Ino> {
+    pub(crate) fn home(&self) -> Attempt<Ino> {
         if self.parent.is_shared_since(&self.start)? {
             let problem = error!(InvalidState, "its directory has become a zone since the branch's snapshot")
                 .hint("copy the files out of the branch");
@@ -57,7 +57,7 @@ impl Fork {
 }
 
 /// A request to merge.
-pub struct Merge<'a> {
+pub(crate) struct Merge<'a> {
     pub branch: &'a str,
     pub options: &'a MergeOptions,
     pub origin: &'a MergeOrigin,
@@ -69,14 +69,14 @@ pub struct Merge<'a> {
 }
 
 impl Merge<'_> {
-    pub fn refusal(&self, why: CodedError) -> Error {
+    pub(super) fn refusal(&self, why: CodedError) -> Error {
         Error::refused(format!("cannot {}", self.action), why)
     }
 }
 
 /// What to do with the plan for merging a snapshot of a branch.
 #[derive(Clone, Copy)]
-pub enum Stage<'a> {
+pub(crate) enum Stage<'a> {
     /// Only report it. Without a snapshot, it is that of the branch's current state.
     Plan(Option<&'a Snapshot>),
     /// Apply it to a branch of the target.

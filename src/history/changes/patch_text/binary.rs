@@ -10,7 +10,7 @@ use super::unwritable;
 use crate::error::Result;
 
 /// `git apply` takes a patch of less than 1 GiB, and both versions of a file grow by a quarter in it.
-pub const MAX_FILE_BYTES: u64 = 256 << 20;
+pub(super) const MAX_FILE_BYTES: u64 = 256 << 20;
 const READ_BYTES: u64 = 1 << 20;
 const LINE_BYTES: usize = 52;
 const DIGITS: &[u8; 85] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz!#$%&()*+-;<=>?@^_`{|}~";
@@ -19,7 +19,7 @@ const NO_ID: &str = "0000000000000000000000000000000000000000";
 
 /// One version of a regular file.
 #[derive(Clone, Copy)]
-pub struct Blob<'a> {
+pub(crate) struct Blob<'a> {
     /// `None` if the file does not exist on this side.
     pub size: Option<u64>,
     /// Returns the bytes at an offset, given their number.
@@ -27,7 +27,7 @@ pub struct Blob<'a> {
 }
 
 /// Writes all that follows the header of a file's patch. The old version lets `git apply --reverse` take it.
-pub fn write(out: &mut dyn Write, old: Blob<'_>, new: Blob<'_>) -> Result<()> {
+pub(super) fn write(out: &mut dyn Write, old: Blob<'_>, new: Blob<'_>) -> Result<()> {
     writeln!(out, "index {}..{}\nGIT binary patch", old.id()?, new.id()?).map_err(unwritable)?;
     new.write_literal(out)?;
     old.write_literal(out)

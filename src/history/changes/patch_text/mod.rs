@@ -22,7 +22,7 @@ const CONTEXT_LINES: usize = 3;
 
 /// What a patch has of a file that is not text.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum BinaryFiles {
+pub(crate) enum BinaryFiles {
     /// A comment.
     Named,
     /// Its content.
@@ -30,7 +30,7 @@ pub enum BinaryFiles {
 }
 
 /// Writes a patch, and returns the changes that it does not carry.
-pub fn write(
+pub(super) fn write(
     old: &Tree,
     new: &Tree,
     delta: &Delta,

@@ -9,7 +9,7 @@ use crate::changes::tree::{Entry, Slot, Tree};
 
 /// What an added name refers to.
 #[derive(Clone)]
-pub enum Node {
+pub(crate) enum Node {
     /// One of our files or directories, which moves here.
     Moved(Entry),
     /// A copy of one of their non-directories. It becomes an [`Node::Inode`] when inodes are planned.
@@ -21,7 +21,7 @@ pub enum Node {
 }
 
 impl Node {
-    pub fn is_dir(&self) -> bool {
+    fn is_dir(&self) -> bool {
         match self {
             Node::Moved(entry) => entry.is_dir(),
             Node::NewDir(..) => true,
@@ -31,12 +31,12 @@ impl Node {
 }
 
 /// What has a name in the draft.
-pub enum Occupant {
+pub(crate) enum Occupant {
     Ours(Entry),
     Added { is_dir: bool },
 }
 
-pub struct Draft<'a> {
+pub(crate) struct Draft<'a> {
     ours: &'a Tree,
     pub removed: BTreeMap<Slot, Entry>,
     pub added: BTreeMap<Slot, Node>,
@@ -57,7 +57,7 @@ pub struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    pub fn new(ours: &'a Tree) -> Draft<'a> {
+    pub(super) fn new(ours: &'a Tree) -> Draft<'a> {
         Draft {
             ours,
             removed: BTreeMap::new(),
@@ -74,32 +74,32 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns a number that stands for a new inode. Allocating a real one would write to the zone.
-    pub fn placeholder(&mut self) -> Ino {
+    pub(super) fn placeholder(&mut self) -> Ino {
         self.placeholders += 1;
         Ino(Ino::MAX.0 + self.placeholders)
     }
 
-    pub fn is_placeholder(ino: Ino) -> bool {
+    pub(super) fn is_placeholder(ino: Ino) -> bool {
         ino > Ino::MAX
     }
 
-    pub fn remove(&mut self, entry: &Entry) {
+    pub(super) fn remove(&mut self, entry: &Entry) {
         self.note_mount_points(entry);
         self.removed.insert(entry.slot.clone(), entry.clone());
     }
 
     /// Records that `entry` has to go, in case there is a mount point below it.
-    pub fn note_mount_points(&mut self, entry: &Entry) {
+    pub(super) fn note_mount_points(&mut self, entry: &Entry) {
         if let Some(mount_point) = self.ours.filter.mount_point_within(&entry.path) {
             self.displaced_mount_point = Some(mount_point.to_vec());
         }
     }
 
-    pub fn is_removed(&self, entry: &Entry) -> bool {
+    pub(super) fn is_removed(&self, entry: &Entry) -> bool {
         self.removed.contains_key(&entry.slot)
     }
 
-    pub fn add(&mut self, slot: Slot, node: Node) {
+    pub(super) fn add(&mut self, slot: Slot, node: Node) {
         match &node {
             Node::Moved(entry) => {
                 self.destinations.insert(entry.slot.clone(), slot.clone());
@@ -112,14 +112,14 @@ impl<'a> Draft<'a> {
     }
 
     /// Gives one of our entries another inode. `slot` is where the entry ends up.
-    pub fn replace(&mut self, entry: &Entry, slot: Slot, ino: Ino) {
+    pub(super) fn replace(&mut self, entry: &Entry, slot: Slot, ino: Ino) {
         self.remove(entry);
         self.destinations.insert(entry.slot.clone(), slot.clone());
         self.add(slot, Node::Inode(ino));
     }
 
     /// Takes back the addition of a moved directory, whose old name stays removed.
-    pub fn cancel_move(&mut self, dir: &Entry) {
+    pub(super) fn cancel_move(&mut self, dir: &Entry) {
         self.parents.remove(&dir.ino);
         if let Some(slot) = self.destinations.remove(&dir.slot) {
             self.added.remove(&slot);
@@ -127,11 +127,11 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns where one of our entries ends up, or `None` if it is deleted.
-    pub fn final_slot(&self, entry: &Entry) -> Option<Slot> {
+    pub(super) fn final_slot(&self, entry: &Entry) -> Option<Slot> {
         if self.is_removed(entry) { self.destinations.get(&entry.slot).cloned() } else { Some(entry.slot.clone()) }
     }
 
-    pub fn occupant(&self, slot: &Slot) -> Result<Option<Occupant>> {
+    pub(super) fn occupant(&self, slot: &Slot) -> Result<Option<Occupant>> {
         if let Some(node) = self.added.get(slot) {
             return Ok(Some(Occupant::Added { is_dir: node.is_dir() }));
         }
@@ -143,12 +143,12 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the entries that one of our directories still has.
-    pub fn remaining(&self, dir: &Entry) -> Result<Vec<Entry>> {
+    pub(super) fn remaining(&self, dir: &Entry) -> Result<Vec<Entry>> {
         Ok(self.ours.list(dir)?.into_iter().filter(|entry| !self.is_removed(entry)).collect())
     }
 
     /// Returns the directories on the way from `dir` up to itself, if it has become its own ancestor.
-    pub fn cycle_through(&self, dir: Ino) -> Result<Option<HashSet<Ino>>> {
+    pub(super) fn cycle_through(&self, dir: Ino) -> Result<Option<HashSet<Ino>>> {
         let mut at = dir;
         let mut visited = HashSet::new();
         while at != self.ours.root.ino && visited.insert(at) {

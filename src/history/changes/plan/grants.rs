@@ -13,14 +13,14 @@ use crate::error::{Error, Result};
 
 /// Grants that both the old and the new inode of a file have. It must exist before the patch is applied, so that neither
 /// a reader nor a crash finds the file without them. On drop, the old inodes that are gone lose theirs.
-pub struct CarriedGrants<'a> {
+pub(crate) struct CarriedGrants<'a> {
     timeline: &'a Timeline,
     keeper: Option<Arc<dyn GrantKeeper>>,
     granted: Vec<Ino>,
 }
 
 impl<'a> CarriedGrants<'a> {
-    pub fn new(manager: &SnapshotManager, timeline: &'a Timeline, replacements: &[Replacement]) -> Result<Self> {
+    pub(crate) fn new(manager: &SnapshotManager, timeline: &'a Timeline, replacements: &[Replacement]) -> Result<Self> {
         let keeper = manager.grant_keeper.get().and_then(|keeper| keeper.upgrade());
         let granted = match keeper.as_ref().filter(|_| !replacements.is_empty()) {
             Some(keeper) => keeper
@@ -47,11 +47,11 @@ impl Drop for CarriedGrants<'_> {
 }
 
 /// The files of a snapshot that have other inodes once it is restored: the live inode for each saved one.
-pub struct RestoredFiles(BTreeMap<Ino, Ino>);
+pub(crate) struct RestoredFiles(BTreeMap<Ino, Ino>);
 
 impl RestoredFiles {
     /// Starts with those that were deleted and created again under the same name.
-    pub fn of(delta: &Delta) -> RestoredFiles {
+    pub(crate) fn of(delta: &Delta) -> RestoredFiles {
         let mut files = RestoredFiles(BTreeMap::new());
         for change in &delta.changes {
             if let Change::Paired(pair) = change {
@@ -61,14 +61,14 @@ impl RestoredFiles {
         files
     }
 
-    pub fn add(&mut self, saved: Ino, live: Ino) {
+    pub(crate) fn add(&mut self, saved: Ino, live: Ino) {
         if saved != live {
             self.0.insert(saved, live);
         }
     }
 
     /// Gives them the grants that their deletion took.
-    pub fn bring_back_grants(self, manager: &SnapshotManager, timeline: &Timeline) -> Result<()> {
+    pub(crate) fn bring_back_grants(self, manager: &SnapshotManager, timeline: &Timeline) -> Result<()> {
         let Some(keeper) = manager.grant_keeper.get().and_then(|keeper| keeper.upgrade()) else { return Ok(()) };
         // What is gone from a branch is still in its parent, and keeps its grants there.
         if self.0.is_empty() || timeline.branch.is_some() {

@@ -18,7 +18,7 @@ use crate::rules::attributes::{is_privileged, merge_attributes};
 
 /// Where a file's content comes from.
 #[derive(Clone)]
-pub enum Content {
+pub(crate) enum Content {
     /// Ours stays, and equals theirs.
     Same,
     /// Ours stays, and differs from theirs.
@@ -32,7 +32,7 @@ pub enum Content {
 }
 
 /// An inode to create or update.
-pub struct PlannedInode {
+pub(crate) struct PlannedInode {
     pub theirs: Entry,
     /// Supplies the attributes other than the size.
     pub inode: Inode,
@@ -43,7 +43,7 @@ pub struct PlannedInode {
 }
 
 #[derive(Default)]
-pub struct Inodes {
+pub(crate) struct Inodes {
     /// By our inode number, or by placeholder. Boxed, because the nodes of a map that is filled in order stay half empty.
     pub planned: BTreeMap<Ino, Box<PlannedInode>>,
     /// The ctimes of our inodes that are overwritten or lose a name.
@@ -53,7 +53,12 @@ pub struct Inodes {
 }
 
 /// Plans the inodes, and replaces every [`Node::Copy`] in the draft.
-pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: &mut Conflicts) -> Result<Inodes> {
+pub(super) fn plan(
+    sides: &Sides<'_>,
+    delta: &Delta,
+    draft: &mut Draft<'_>,
+    conflicts: &mut Conflicts,
+) -> Result<Inodes> {
     let mut planner = Planner {
         sides,
         draft,

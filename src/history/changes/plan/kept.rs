@@ -22,7 +22,7 @@ struct CommonRange {
 }
 
 /// The content of a file in a patch.
-pub struct Difference {
+pub(crate) struct Difference {
     /// What stays, by file offset.
     pub kept: Vec<(u64, Piece)>,
     /// The parts of their extents outside those ranges.
@@ -30,7 +30,7 @@ pub struct Difference {
 }
 
 /// Compares the located extents of two files. `stored` are theirs before they were located.
-pub fn difference(ours: &Extents, theirs: &Extents, stored: &Extents) -> Difference {
+pub(super) fn difference(ours: &Extents, theirs: &Extents, stored: &Extents) -> Difference {
     let common = common_ranges(ours, theirs);
     let mut changed = Vec::new();
     let mut rest = common.iter().map(|common| &common.range).peekable();

@@ -32,7 +32,7 @@ mod inodes;
 mod kept;
 mod names;
 mod patch;
-pub mod replace;
+pub(super) mod replace;
 mod result;
 mod text_sides;
 mod times;
@@ -45,9 +45,9 @@ use nexus_kernel::util::progress::{self, Progress};
 use nexus_kernel::{Ino, Result};
 
 use self::draft::Draft;
-pub use self::grants::{CarriedGrants, RestoredFiles};
+pub(crate) use self::grants::{CarriedGrants, RestoredFiles};
 use self::inodes::Inodes;
-pub use self::patch::{Ranges, Staging};
+pub(crate) use self::patch::{Ranges, Staging};
 use self::text_sides::TextSides;
 use self::units::UnitSteps;
 use super::delta::{Change, Delta, Pair, Purpose};
@@ -62,7 +62,7 @@ const MAX_CONFLICT_PLACES: usize = 200;
 
 /// What a plan is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Goal {
+pub(crate) enum Goal {
     /// Merge a branch into its parent.
     Merge,
     /// Make the live directory, which is both base and ours, equal to a snapshot.
@@ -93,7 +93,7 @@ impl Goal {
 }
 
 /// The three trees, and how their entries correspond.
-pub struct Sides<'a> {
+pub(crate) struct Sides<'a> {
     goal: Goal,
     base: &'a Tree,
     ours: &'a Tree,
@@ -106,7 +106,7 @@ pub struct Sides<'a> {
 }
 
 impl<'a> Sides<'a> {
-    pub fn new(goal: Goal, base: &'a Tree, ours: &'a Tree, theirs: &'a Tree) -> Sides<'a> {
+    pub(super) fn new(goal: Goal, base: &'a Tree, ours: &'a Tree, theirs: &'a Tree) -> Sides<'a> {
         let to_ours = Matchers::new(base, ours, Identity::Path, is_followed);
         let identity = if goal == Goal::Undo { Identity::Inode } else { Identity::Path };
         Sides {
@@ -124,7 +124,7 @@ impl<'a> Sides<'a> {
     /// Finds the files that ours has renamed by writing them anew, as git does. That takes time proportional to our
     /// changes, so it is done only if `delta` concerns a file that ours seems to have deleted. `changed` returns the inodes
     /// that may differ between base and ours.
-    pub fn follow_our_renames<I>(&mut self, delta: &Delta, changed: impl FnOnce() -> Result<I>) -> Result<()>
+    pub(super) fn follow_our_renames<I>(&mut self, delta: &Delta, changed: impl FnOnce() -> Result<I>) -> Result<()>
     where
         I: IntoIterator<Item = Ino>,
     {
@@ -217,7 +217,7 @@ impl Conflicts {
 }
 
 /// Everything that a merge would do.
-pub struct Plan<'a> {
+pub(crate) struct Plan<'a> {
     sides: &'a Sides<'a>,
     draft: Draft<'a>,
     inodes: Inodes,
@@ -225,7 +225,7 @@ pub struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    pub fn new(sides: &'a Sides<'a>, delta: &Delta, prefer: Option<Side>) -> Result<Plan<'a>> {
+    pub(super) fn new(sides: &'a Sides<'a>, delta: &Delta, prefer: Option<Side>) -> Result<Plan<'a>> {
         progress::report(Progress::Planning);
         let plan = Plan::starting_with(sides, delta, Conflicts { prefer, ..Conflicts::default() })?;
         if !plan.conflicts.has_collision {
@@ -254,21 +254,21 @@ impl<'a> Plan<'a> {
     }
 
     /// The conflicts that prevent the merge.
-    pub fn conflicts(&self) -> Vec<Conflict> {
+    pub(super) fn conflicts(&self) -> Vec<Conflict> {
         reported(&self.conflicts.open)
     }
 
-    pub fn resolved(&self) -> Vec<Conflict> {
+    pub(super) fn resolved(&self) -> Vec<Conflict> {
         reported(&self.conflicts.resolved)
     }
 
     /// The files that get conflict markers.
-    pub fn marked(&self) -> Vec<PathBuf> {
+    pub(super) fn marked(&self) -> Vec<PathBuf> {
         self.conflicts.marked.iter().map(|path| path::reported(path)).collect()
     }
 
     /// Returns the first places at which lines conflict or are marked.
-    pub fn conflict_lines(&self) -> Result<Vec<ConflictLines>> {
+    pub(super) fn conflict_lines(&self) -> Result<Vec<ConflictLines>> {
         let Conflicts { open, marked, texts, .. } = &self.conflicts;
         let mut places = Vec::new();
         for (path, texts) in texts.iter().filter(|(path, _)| open.contains_key(*path) || marked.contains(*path)) {
@@ -280,22 +280,22 @@ impl<'a> Plan<'a> {
     }
 
     /// A mount point below a directory that the plan moves or removes. Such a plan must not be applied.
-    pub fn displaced_mount_point(&self) -> Option<&[u8]> {
+    pub(super) fn displaced_mount_point(&self) -> Option<&[u8]> {
         self.draft.displaced_mount_point.as_deref()
     }
 
     /// Returns whether a change of the delta alters ours.
-    pub fn applies(&self, change: &Change) -> bool {
+    pub(super) fn applies(&self, change: &Change) -> bool {
         let paths = if matches!(change, Change::Deleted(_)) { &self.draft.deleted } else { &self.draft.taken };
         paths.contains(&change.entry().path)
     }
 
     /// Returns whether one of our entries loses its name.
-    pub fn removes(&self, ours: &Entry) -> bool {
+    pub(super) fn removes(&self, ours: &Entry) -> bool {
         self.draft.is_removed(ours) && self.draft.final_slot(ours).as_ref() != Some(&ours.slot)
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.draft.removed.is_empty() && self.draft.added.is_empty() && self.inodes.planned.is_empty()
     }
 }

@@ -20,7 +20,7 @@ use crate::rules::attributes::is_privileged;
 
 /// Plans the names, without the renames whose slots in theirs are in `skipped`. Also returns the slots of the renames
 /// that turned out to lose a conflict.
-pub fn plan<'a>(
+pub(super) fn plan<'a>(
     sides: &'a Sides<'a>,
     delta: &Delta,
     skipped: &HashSet<Slot>,

@@ -21,7 +21,7 @@ const MAX_REPLACED_EXTENTS: usize = 256;
 
 /// Whether a patch may leave out the ranges that a file already has.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Ranges {
+pub(crate) enum Ranges {
     /// It may. The patch then fails if the file is written in the meantime.
     Changed,
     /// It replaces each file's content whole.
@@ -30,7 +30,7 @@ pub enum Ranges {
 
 /// An unnamed file in the target that holds a patch's new bytes. It is created by the first write and freed on drop, so
 /// it must outlive the patch.
-pub struct Staging<'a> {
+pub(crate) struct Staging<'a> {
     fs: &'a NexusFs,
     /// The directory that the file inherits its store from. Without one, nothing can be staged.
     dir: Option<FileId>,
@@ -39,12 +39,12 @@ pub struct Staging<'a> {
 }
 
 impl<'a> Staging<'a> {
-    pub fn new(fs: &'a NexusFs, dir: Option<FileId>) -> Staging<'a> {
+    pub(crate) fn new(fs: &'a NexusFs, dir: Option<FileId>) -> Staging<'a> {
         Staging { fs, dir, file: None, len: 0 }
     }
 
     /// Adds bytes, and returns the piece that refers to them.
-    pub fn append(&mut self, mut bytes: &[u8]) -> Result<Piece> {
+    pub(crate) fn append(&mut self, mut bytes: &[u8]) -> Result<Piece> {
         let (file, handle) = match self.file {
             Some(open) => open,
             None => {
@@ -64,7 +64,7 @@ impl<'a> Staging<'a> {
     }
 
     /// Makes the bytes durable, on other members too, and returns the file's inode number.
-    pub fn finish(&self) -> Result<Option<Ino>> {
+    pub(crate) fn finish(&self) -> Result<Option<Ino>> {
         let Some((file, handle)) = self.file else { return Ok(None) };
         self.fs.sync_writes(file, handle)?;
         self.fs.fsync(file, true)?;
@@ -83,13 +83,13 @@ impl Drop for Staging<'_> {
 
 impl Plan<'_> {
     /// Returns the patch for our zone. The caller adds the snapshots that it takes and depends on.
-    pub fn patch(&self, staging: &mut Staging<'_>) -> Result<Patch> {
+    pub(crate) fn patch(&self, staging: &mut Staging<'_>) -> Result<Patch> {
         // A merge base is patched without preconditions.
         self.patch_of(if self.sides.goal == Goal::AdvanceBase { Ranges::All } else { Ranges::Changed }, staging)
     }
 
     /// Like [`Plan::patch`], with a choice of ranges.
-    pub fn patch_of(&self, ranges: Ranges, staging: &mut Staging<'_>) -> Result<Patch> {
+    pub(crate) fn patch_of(&self, ranges: Ranges, staging: &mut Staging<'_>) -> Result<Patch> {
         let numbers = self.number_new_inodes()?;
         let number = |ino: Ino| numbers.get(&ino).copied().unwrap_or(ino);
         let mut patch = Patch {
@@ -128,14 +128,14 @@ impl Plan<'_> {
     }
 
     /// Returns the inodes of theirs that `patch` gives other numbers, each with that number.
-    pub fn renumbered(&self, patch: &Patch) -> Vec<(Ino, Ino)> {
+    pub(crate) fn renumbered(&self, patch: &Patch) -> Vec<(Ino, Ino)> {
         let pairs =
             self.inodes.planned.values().zip(&patch.inodes).map(|(planned, inode)| (planned.theirs.ino, inode.ino));
         pairs.filter(|(theirs, ours)| theirs != ours).collect()
     }
 
     /// Returns our inodes that `patch` replaces, each with its successor.
-    pub fn replacements(&self, patch: &Patch) -> Vec<Replacement> {
+    pub(crate) fn replacements(&self, patch: &Patch) -> Vec<Replacement> {
         let numbers: HashMap<_, _> = self.inodes.planned.keys().zip(&patch.inodes).collect();
         let replacement =
             |(old, placeholder): (&Ino, &Ino)| Some(Replacement { old: *old, new: numbers.get(placeholder)?.ino });

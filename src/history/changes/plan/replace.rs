@@ -17,13 +17,13 @@ use crate::rules::attributes::may_be_running;
 ///
 /// `source_replaced` says that the side with the new content has another inode under the name than its base has. A file
 /// that may be running is always replaced, because Linux and shells load code as they reach it.
-pub fn must_replace(source_replaced: bool, name: &[u8], live: Version<'_>) -> bool {
+pub(crate) fn must_replace(source_replaced: bool, name: &[u8], live: Version<'_>) -> bool {
     source_replaced || may_be_running(name, live.inode.mode, |len| live.view.read(live.ino, 0, len))
 }
 
 /// Moves the planned updates of our inodes in `replaced` to new inodes. All names that take part follow, so hard links
 /// are kept.
-pub fn renew(sides: &Sides<'_>, replaced: &[Ino], draft: &mut Draft<'_>, inodes: &mut Inodes) -> Result<()> {
+pub(super) fn renew(sides: &Sides<'_>, replaced: &[Ino], draft: &mut Draft<'_>, inodes: &mut Inodes) -> Result<()> {
     let mut placeholders = HashMap::new();
     for &ino in replaced {
         let Some(planned) = inodes.planned.remove(&ino) else { continue };

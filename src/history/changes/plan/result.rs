@@ -13,7 +13,7 @@ use crate::rules::{FileStat, Files};
 
 impl Plan<'_> {
     /// Returns the units that the plan would damage. `sources` are the states that it takes files from.
-    pub fn verify(&self, sources: &[&dyn Files]) -> Result<Vec<Violation>> {
+    pub(crate) fn verify(&self, sources: &[&dyn Files]) -> Result<Vec<Violation>> {
         let removed = self.draft.removed.values().map(|entry| entry.path.to_vec());
         let written = self.inodes.planned.values().map(|planned| planned.theirs.path.to_vec());
         States { before: &self.sides.ours.view, after: self, sources }.verify(&mut removed.chain(written))

@@ -14,7 +14,7 @@ const MAX_SHOWN_LINE_BYTES: usize = 200;
 const ELLIPSIS: &str = "...";
 
 #[derive(Clone)]
-pub struct TextSides {
+pub(crate) struct TextSides {
     /// `None` if both sides have added the file.
     pub base: Option<Entry>,
     pub ours: Entry,
@@ -23,7 +23,7 @@ pub struct TextSides {
 
 impl TextSides {
     /// Merges the lines. Returns `None` if a version is not text.
-    pub fn merge(&self, sides: &Sides<'_>) -> Result<Option<MarkedText>> {
+    pub(super) fn merge(&self, sides: &Sides<'_>) -> Result<Option<MarkedText>> {
         let base = self.base.as_ref().map_or(Ok(Some(Vec::new())), |base| sides.base.version(base).text())?;
         let Some(base) = base else { return Ok(None) };
         let Some(ours) = sides.ours.version(&self.ours).text()? else { return Ok(None) };
@@ -31,13 +31,13 @@ impl TextSides {
     }
 
     /// Returns whether conflicts may be marked in the file. Markers within earlier ones could not be told apart.
-    pub fn may_mark(&self, sides: &Sides<'_>) -> Result<bool> {
+    pub(super) fn may_mark(&self, sides: &Sides<'_>) -> Result<bool> {
         Ok(sides.marks_conflicts
             && sides.ours.version(&self.ours).text()?.is_some_and(|ours| !text::has_markers(&ours)))
     }
 
     /// Returns the first `limit` places at which the lines conflict.
-    pub fn conflict_lines(&self, sides: &Sides<'_>, path: &[u8], limit: usize) -> Result<Vec<ConflictLines>> {
+    pub(super) fn conflict_lines(&self, sides: &Sides<'_>, path: &[u8], limit: usize) -> Result<Vec<ConflictLines>> {
         let MarkedText { text, conflicts } = self.merge(sides)?.unwrap_or_default();
         let places = conflicts.into_iter().take(limit).map(|conflict| ConflictLines {
             path: path::reported(path),

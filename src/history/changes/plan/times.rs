@@ -17,7 +17,7 @@ const NANOS_PER_SEC: u64 = 1_000_000_000;
 
 /// Touches the files that a move, or that of a directory above them, puts where other content was. To a build, that is a
 /// change of the file at the path, as when an undo takes back `mv src src.old; cp -r src.old src` and an edit.
-pub fn touch_substitutes(sides: &Sides<'_>, draft: &Draft<'_>, inodes: &mut Inodes) -> Result<()> {
+pub(super) fn touch_substitutes(sides: &Sides<'_>, draft: &Draft<'_>, inodes: &mut Inodes) -> Result<()> {
     let reused = draft.removed.iter().filter(|(slot, _)| draft.added.contains_key(slot));
     let mut pending: Vec<(Slot, Entry)> = reused.map(|(slot, old)| (slot.clone(), old.clone())).collect();
     while let Some((slot, old)) = pending.pop() {
@@ -55,7 +55,7 @@ pub fn touch_substitutes(sides: &Sides<'_>, draft: &Draft<'_>, inodes: &mut Inod
 }
 
 /// Gives the build output that an undo restores its old time, instead of the current one.
-pub fn keep_times_of_outputs(sides: &Sides<'_>, inodes: &mut Inodes) {
+pub(super) fn keep_times_of_outputs(sides: &Sides<'_>, inodes: &mut Inodes) {
     let files = Arc::new(sides.theirs.view.clone());
     let ignore = IgnoreRules::new(Arc::new(sides.ours.view.clone()), files.clone(), None);
     let mut outputs = BuildOutputs::new(files, ignore);
@@ -75,7 +75,7 @@ fn children(sides: &Sides<'_>, old: &Entry, substitute: Ino) -> Result<Vec<(Slot
 
 /// Sets the time of a patch, and of the inodes that it touches. Files keep the order of their times in theirs, a
 /// nanosecond apart, so that build output that was out of date there does not look fresh. Merged text is the newest.
-pub fn stamp(inodes: &Inodes, patch: &mut Patch, now: Timestamp) {
+pub(super) fn stamp(inodes: &Inodes, patch: &mut Patch, now: Timestamp) {
     let touched = inodes.planned.values().filter(|planned| planned.touch);
     let times: BTreeSet<Timestamp> = touched.map(|planned| planned.theirs.inode.mtime).collect();
     let times = Vec::from_iter(times);

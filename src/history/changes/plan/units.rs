@@ -23,7 +23,7 @@ use crate::rules::units::{self, DATABASE, Merged};
 
 /// What a plan does about the units whose changes are not in its delta.
 #[derive(Default)]
-pub struct UnitSteps {
+pub(crate) struct UnitSteps {
     pub conflicts: Vec<(Vec<u8>, ConflictKind)>,
     /// Our entries that go.
     pub removed: Vec<Entry>,
@@ -97,7 +97,7 @@ struct Unit<'a> {
 impl Sides<'_> {
     /// Decides about the units that `delta` changes, and returns the changes that are still to be planned. Fails if the
     /// filter would split a unit.
-    pub fn keep_units_whole<'d>(
+    pub(crate) fn keep_units_whole<'d>(
         &mut self,
         delta: &'d Delta,
         prefer: Option<Side>,

@@ -19,7 +19,7 @@ const MAX_COPY_NAME_BYTES: usize = 247;
 const MAX_EXTENSION_BYTES: usize = 16;
 
 /// A local entry that needs a name in the zone.
-pub enum Arrival {
+pub(crate) enum Arrival {
     /// A new name of the file that has this inode number in the zone.
     Existing(Entry, Ino),
     /// A file or an empty directory that the zone gets a copy of.

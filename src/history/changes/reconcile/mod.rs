@@ -42,7 +42,7 @@ use nexus_kernel::model::{Extent, FileKind, Inode};
 use nexus_kernel::{Ino, NexusFs, Result, Timestamp, Zone};
 
 pub use self::files::is_program;
-pub use self::times::ZoneChanges;
+pub(crate) use self::times::ZoneChanges;
 use super::path;
 use super::tree::{Entry, Slot, Tree};
 use super::types::ConflictKind;
@@ -52,7 +52,7 @@ use super::view::{View, Xattrs};
 pub const WHOLE_ZONE: &[u8] = b".";
 
 /// Makes content available to a patch of the zone.
-pub trait ContentSource {
+pub(crate) trait ContentSource {
     /// Returns the consecutive pieces of a text that will take the place of the zone's file `replaced`.
     fn text(&mut self, text: &[u8], replaced: Ino) -> Result<Vec<Piece>>;
 
@@ -126,7 +126,7 @@ struct Planner<'a> {
 }
 
 /// Everything that merging a branch would do.
-pub struct Reconciliation {
+pub(crate) struct Reconciliation {
     sides: Sides,
     draft: Draft,
 }
@@ -134,7 +134,7 @@ pub struct Reconciliation {
 impl Reconciliation {
     /// Plans the merge of `member`. `changed` has the inodes that differ between the base and the local side, and
     /// `label` goes into the names of conflict copies.
-    pub fn plan(
+    pub(crate) fn plan(
         fs: &Arc<NexusFs>,
         [base, local, shared]: [Arc<dyn Zone>; 3],
         changed: &BTreeSet<Ino>,
@@ -168,19 +168,19 @@ impl Reconciliation {
         }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         let Draft { removed, added, inodes, conflicts, .. } = &self.draft;
         removed.is_empty() && added.is_empty() && inodes.is_empty() && conflicts.is_empty()
     }
 
     /// Returns each contested name, the name of the local version if both stay, and the cause.
-    pub fn conflicts(&self) -> &[(Slot, Option<Bytes>, ConflictKind)] {
+    pub(crate) fn conflicts(&self) -> &[(Slot, Option<Bytes>, ConflictKind)] {
         &self.draft.conflicts
     }
 
     /// Returns the local files whose inode will not have the content or name that it has now: each with its ctime if it
     /// is part of a unit, and its path.
-    pub fn displaced(&self) -> impl Iterator<Item = (Ino, Option<Timestamp>, PathBuf)> {
+    pub(crate) fn displaced(&self) -> impl Iterator<Item = (Ino, Option<Timestamp>, PathBuf)> {
         let files = self.draft.displaced.iter();
         files.map(|(file, in_unit)| (file.ino, in_unit.then_some(file.inode.ctime), path::reported(&file.path)))
     }
@@ -196,7 +196,7 @@ impl Reconciliation {
     }
 
     /// Returns the patch for the zone, without its staging file.
-    pub fn patch(&self, source: &mut dyn ContentSource, now: Timestamp) -> Result<Patch> {
+    pub(crate) fn patch(&self, source: &mut dyn ContentSource, now: Timestamp) -> Result<Patch> {
         let name = |(slot, ino): (&Slot, &Ino)| PatchName { parent: slot.parent, name: slot.name.clone(), ino: *ino };
         let inodes = self.draft.inodes.iter().map(|(ino, planned)| self.patch_inode(*ino, planned, source));
         Ok(Patch {
@@ -210,12 +210,12 @@ impl Reconciliation {
     }
 
     /// Gives the time `now` to the files that builds on either side must notice. `changed` is as for planning.
-    pub fn stamp(&mut self, changed: &BTreeSet<Ino>, theirs: &ZoneChanges, now: Timestamp) -> Result<()> {
+    pub(crate) fn stamp(&mut self, changed: &BTreeSet<Ino>, theirs: &ZoneChanges, now: Timestamp) -> Result<()> {
         times::stamp(&self.sides, &mut self.draft, changed, theirs, now)
     }
 
     /// Returns the zone's inodes that get the member's own content, unmixed.
-    pub fn own_files(&self) -> BTreeSet<Ino> {
+    pub(crate) fn own_files(&self) -> BTreeSet<Ino> {
         let planned = self.draft.inodes.iter();
         planned.filter(|(_, planned)| matches!(planned.content, Content::Local(_))).map(|(ino, _)| *ino).collect()
     }

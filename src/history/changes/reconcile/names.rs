@@ -13,7 +13,7 @@ use crate::changes::types::ConflictKind;
 use crate::changes::unit::repository_kind;
 
 /// The names that one inode has on each side.
-pub struct Names {
+pub(crate) struct Names {
     pub base: Vec<Entry>,
     pub local: Vec<Entry>,
     pub shared: Vec<Entry>,

@@ -15,13 +15,13 @@ use crate::units::{DATABASE, stem};
 
 /// The side that a changed name is on.
 #[derive(Clone, Copy)]
-pub enum Origin {
+pub(crate) enum Origin {
     Base,
     Local,
 }
 
 /// The units that are not merged file by file. Each is known by the zone's directory that has it, and its stem.
-pub struct Units<'a> {
+pub(crate) struct Units<'a> {
     sides: &'a Sides,
     base_repositories: Repositories<'a>,
     local_repositories: Repositories<'a>,
@@ -49,7 +49,7 @@ struct Membership {
 
 impl<'a> Units<'a> {
     /// Finds the units in conflict, and plans the copies of their local versions.
-    pub fn find(planner: &mut Planner<'a>, changed: &[Names]) -> Result<Units<'a>> {
+    pub(super) fn find(planner: &mut Planner<'a>, changed: &[Names]) -> Result<Units<'a>> {
         let sides = planner.sides;
         let trees = [&sides.base, &sides.local, &sides.shared];
         let mut units = Units {
@@ -81,7 +81,7 @@ impl<'a> Units<'a> {
     }
 
     /// Removes the names that have been dealt with as parts of a unit.
-    pub fn exclude(&mut self, origin: Origin, names: &mut Vec<Entry>) -> Result<()> {
+    pub(super) fn exclude(&mut self, origin: Origin, names: &mut Vec<Entry>) -> Result<()> {
         names.retain(|name| !self.replaced_caches.contains(&name.slot));
         if !self.conflicting.is_empty() {
             for name in std::mem::take(names) {
@@ -94,7 +94,7 @@ impl<'a> Units<'a> {
     }
 
     /// Returns whether [`Units::exclude`] removes a name.
-    pub fn has_dealt_with(&mut self, origin: Origin, name: &Entry) -> Result<bool> {
+    pub(super) fn has_dealt_with(&mut self, origin: Origin, name: &Entry) -> Result<bool> {
         let mut names = vec![name.clone()];
         self.exclude(origin, &mut names)?;
         Ok(names.is_empty())
@@ -225,7 +225,7 @@ fn release_locks(
 }
 
 /// Returns whether a file is in a repository, is a journal, or has one beside it.
-pub fn is_in_unit(tree: &Tree, file: &Entry) -> Result<bool> {
+pub(super) fn is_in_unit(tree: &Tree, file: &Entry) -> Result<bool> {
     let name = &file.slot.name;
     if stem(name).len() < name.len() || repository_of(tree, file)?.is_some() {
         return Ok(true);

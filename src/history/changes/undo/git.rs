@@ -11,14 +11,14 @@ use crate::rules::git::layout::{ALTERNATES, Part, is_derived};
 use crate::rules::git::revert::{Authorship, ChangedBy};
 
 /// A git directory at the start and at the end of an interval.
-pub struct GitInterval<'a> {
+pub(crate) struct GitInterval<'a> {
     pub found: View,
     pub left: View,
     pub authors: &'a Authors,
 }
 
 impl GitInterval<'_> {
-    pub fn authorship(&self, path: &[u8]) -> Result<Authorship> {
+    pub(super) fn authorship(&self, path: &[u8]) -> Result<Authorship> {
         let changed_by = |side: &View| -> Result<ChangedBy> {
             let Some(ino) = side.resolve(path)? else { return Ok(ChangedBy::default()) };
             let Authors { agent, others, .. } = self.authors;
@@ -29,7 +29,7 @@ impl GitInterval<'_> {
 
     /// Brings back to `dir` every object that the agent found, whoever has removed it. The owner's `git gc` prunes the
     /// commits of a branch that the agent has deleted, and the branch is about to return.
-    pub fn restore_objects(&self, scratch: &Scratch<'_>, dir: Ino) -> Result<()> {
+    pub(super) fn restore_objects(&self, scratch: &Scratch<'_>, dir: Ino) -> Result<()> {
         let mut pending = self.found.paths_in(b"")?;
         pending.extend(self.found.paths_in(b"lfs")?);
         pending.retain(|path| Part::of(path) == Part::Object);

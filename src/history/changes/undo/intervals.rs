@@ -11,17 +11,17 @@ use crate::changes::view::View;
 use crate::rules::{FileStat, Files, path};
 
 /// Passes the changes since a run began to a visitor, in order.
-pub type ReadLog<'a> = &'a dyn Fn(&mut dyn FnMut(LoggedChange)) -> crate::error::Result<()>;
+pub(crate) type ReadLog<'a> = &'a dyn Fn(&mut dyn FnMut(LoggedChange)) -> crate::error::Result<()>;
 
 /// The run's directory at one moment.
-pub struct Boundary {
+pub(crate) struct Boundary {
     pub snapshot: Snapshot,
     pub view: View,
 }
 
 /// Who changed which files between two boundaries.
 #[derive(Default)]
-pub struct Authors {
+pub(crate) struct Authors {
     pub agent: Touched,
     pub others: Touched,
     /// The files that others changed after the agent's first change.
@@ -30,7 +30,7 @@ pub struct Authors {
 
 impl Authors {
     /// Makes one interval of a whole run whose versions were not kept. The order of its changes is not known.
-    pub fn of_whole_run(agent: Touched, others: Touched) -> Authors {
+    pub(super) fn of_whole_run(agent: Touched, others: Touched) -> Authors {
         Authors { others_later: others.inodes.clone(), agent, others }
     }
 
@@ -57,7 +57,7 @@ impl Authors {
 }
 
 /// The directory as the agent found it in an interval. Others may have changed some files earlier in the same interval.
-pub struct AsFound<'a> {
+pub(crate) struct AsFound<'a> {
     pub start: &'a View,
     pub end: &'a View,
     pub authors: &'a Authors,
@@ -92,7 +92,7 @@ impl Files for AsFound<'_> {
 }
 
 /// Returns the authors of each interval. `first_entries` has the number of the first journal entry of each but the first.
-pub fn split(first_entries: &[u64], read_log: ReadLog<'_>) -> crate::error::Result<Vec<Authors>> {
+pub(super) fn split(first_entries: &[u64], read_log: ReadLog<'_>) -> crate::error::Result<Vec<Authors>> {
     let mut intervals: Vec<_> = (0..=first_entries.len()).map(|_| Authors::default()).collect();
     read_log(&mut |change| {
         if let Some(interval) = intervals.get_mut(first_entries.partition_point(|first| *first <= change.number)) {
@@ -103,7 +103,7 @@ pub fn split(first_entries: &[u64], read_log: ReadLog<'_>) -> crate::error::Resu
 }
 
 /// Returns whether anybody else has changed one of the agent's files, even if that has been undone since.
-pub fn has_shared_file(agent: &Touched, read_log: ReadLog<'_>) -> crate::error::Result<bool> {
+pub(super) fn has_shared_file(agent: &Touched, read_log: ReadLog<'_>) -> crate::error::Result<bool> {
     let mut found = false;
     read_log(&mut |LoggedChange { party, entry, .. }| {
         found |=

@@ -29,7 +29,8 @@ use nexus_kernel::{Ino, Result, Timestamp};
 use nexus_services::UndoAction;
 
 pub use self::revert::RevertOptions;
-pub use self::run::{RunDetails, RunUndo};
+pub use self::run::RunDetails;
+pub(crate) use self::run::RunUndo;
 use self::selection::Selection;
 use self::touched::Footprint;
 pub use self::touched::Touched;
@@ -102,7 +103,7 @@ fn is_directory_time(change: &Change) -> bool {
 
 impl Undo<'_> {
     /// Returns whether the top directory, if it has been deleted, is to come back.
-    pub fn restores_top(&self) -> bool {
+    fn restores_top(&self) -> bool {
         let top = self.saved.root.ino;
         self.agent.has_inode(top) && !self.others.has_inode(top)
     }

@@ -91,7 +91,7 @@ impl Version for SnapshotFile {
 }
 
 /// The intervals of a run.
-pub struct Intervals<'a> {
+pub(crate) struct Intervals<'a> {
     pub boundaries: &'a [Boundary],
     pub authors: &'a [Authors],
 }
@@ -113,7 +113,7 @@ impl Intervals<'_> {
     }
 
     /// Reads what the agent has checked out. `dirs` are the directories in which it has changed something.
-    pub fn checkouts<'d>(
+    pub(super) fn checkouts<'d>(
         &self,
         now: &View,
         dirs: impl Iterator<Item = &'d [u8]>,
@@ -140,7 +140,7 @@ impl Intervals<'_> {
 }
 
 /// Returns the working trees whose directories of reflogs are among `dirs`.
-pub fn work_trees<'d>(now: &View, dirs: impl Iterator<Item = &'d [u8]>) -> Vec<WorkTree> {
+pub(super) fn work_trees<'d>(now: &View, dirs: impl Iterator<Item = &'d [u8]>) -> Vec<WorkTree> {
     let has_logs = |name: &[u8]| name == b"logs" || name == reftable::DIR;
     let git_dirs = dirs.filter_map(|dir| path::ancestors(dir).next().filter(|(_, name)| has_logs(name)));
     let mut found: Vec<_> = git_dirs.filter_map(|(git_dir, _)| WorkTree::of_git_dir(now, git_dir)).collect();
@@ -150,7 +150,7 @@ pub fn work_trees<'d>(now: &View, dirs: impl Iterator<Item = &'d [u8]>) -> Vec<W
 }
 
 /// Corrects the result of an undo in its hidden branch.
-pub struct Corrections<'a> {
+pub(crate) struct Corrections<'a> {
     pub intervals: Intervals<'a>,
     pub scratch: &'a Scratch<'a>,
     /// What the branch started from.
@@ -160,7 +160,7 @@ pub struct Corrections<'a> {
 
 impl Corrections<'_> {
     /// Plans the files of the checkouts whose commits stay again, as far as the undo has changed or kept them.
-    pub fn keep_checked_out(&mut self, checkouts: &Checkouts) -> Result<()> {
+    pub(super) fn keep_checked_out(&mut self, checkouts: &Checkouts) -> Result<()> {
         let (before, result) = (&self.before.view, &self.scratch.view);
         let is_concerned = |path: &[u8]| match (SnapshotFile::at(before, path), SnapshotFile::at(result, path)) {
             (Ok(old), Ok(new)) => self.outcome.kept.contains(path) || !is_same(old.as_ref(), new.as_ref()),
@@ -182,7 +182,7 @@ impl Corrections<'_> {
     }
 
     /// Plans the generated files again that are not as the agent found them, since they may have been merged.
-    pub fn keep_rebuilt(&mut self, start: &View, generated: &mut Generated) -> Result<()> {
+    pub(super) fn keep_rebuilt(&mut self, start: &View, generated: &mut Generated) -> Result<()> {
         let after = Tree::new(self.scratch.view.clone(), self.before.filter.clone())?;
         let mut planned = BTreeMap::new();
         for change in Delta::new(self.before, &after, self.scratch.changed_inodes()?, Purpose::Restore)?.changes {

@@ -25,8 +25,8 @@ use crate::types::Selector;
 /// How often a boundary is tried while others add to the journal.
 const BOUNDARY_ATTEMPTS: usize = 8;
 /// End the names of the boundaries around a revert, and around any other undo.
-pub const REVERT_SUFFIX: &str = "-revert";
-pub const UNDO_SUFFIX: &str = "-undo";
+pub(super) const REVERT_SUFFIX: &str = "-revert";
+pub(super) const UNDO_SUFFIX: &str = "-undo";
 
 /// The end of what a revert takes back, and its choice of lines.
 #[derive(Clone, Copy)]
@@ -38,7 +38,7 @@ pub struct RevertOptions<'a> {
 }
 
 /// Replaces the texts in the hidden branch with those that `pick` makes of them. `before` is what the branch started from.
-pub fn pick_lines(scratch: &Scratch<'_>, before: &Tree, top: &Path, pick: PickText<'_>) -> Result<()> {
+pub(super) fn pick_lines(scratch: &Scratch<'_>, before: &Tree, top: &Path, pick: PickText<'_>) -> Result<()> {
     let after = Tree::new(scratch.view.clone(), before.filter.clone())?;
     for change in Delta::new(before, &after, scratch.changed_inodes()?, Purpose::Restore)?.changes {
         if let Change::Paired(Pair { old, new, moved: false, .. }) = change
@@ -55,7 +55,7 @@ pub fn pick_lines(scratch: &Scratch<'_>, before: &Tree, top: &Path, pick: PickTe
 }
 
 /// Returns the other paths that some files have had. Hunks are chosen by a file's current path.
-pub fn earlier_paths(live: &Tree, paths: &[Vec<u8>], boundaries: &[Boundary]) -> Result<BTreeSet<Vec<u8>>> {
+pub(super) fn earlier_paths(live: &Tree, paths: &[Vec<u8>], boundaries: &[Boundary]) -> Result<BTreeSet<Vec<u8>>> {
     let mut found = BTreeSet::new();
     // A file that the run itself has renamed is offered under its old path.
     for boundary in boundaries.iter().skip(1) {
@@ -73,7 +73,7 @@ pub fn earlier_paths(live: &Tree, paths: &[Vec<u8>], boundaries: &[Boundary]) ->
 
 /// Begins a new interval in a directory. The state machine takes a revert for a change of the owner's, and so keeps no
 /// version between the two. After a failure, a later undo finds two authors in one interval, and reports their files.
-pub fn add_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino, suffix: &str) {
+pub(super) fn add_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino, suffix: &str) {
     for _ in 0..BOUNDARY_ATTEMPTS {
         if !matches!(try_boundary(catalog, timeline, dir, suffix), Ok(false)) {
             return;
@@ -99,12 +99,12 @@ fn try_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino, suffix: &str) 
     Ok(false)
 }
 
-pub fn has_reverts(boundaries: &[Boundary]) -> bool {
+pub(super) fn has_reverts(boundaries: &[Boundary]) -> bool {
     boundaries.iter().any(|at| at.snapshot.name.ends_with(REVERT_SUFFIX))
 }
 
 /// Drops the boundaries at which no file changes hands. A step and its revert then cancel out, whatever was edited later.
-pub fn join_intervals(boundaries: &mut Vec<Boundary>, authors: &[Authors]) {
+pub(super) fn join_intervals(boundaries: &mut Vec<Boundary>, authors: &[Authors]) {
     let mut agent = HashSet::<Ino>::new();
     let mut others = HashSet::<Ino>::new();
     let mut following = authors.iter().enumerate();
@@ -125,7 +125,7 @@ pub fn join_intervals(boundaries: &mut Vec<Boundary>, authors: &[Authors]) {
 
 /// Leaves the texts that have a conflict as they were `before`. Undoing a revert brings a change of the agent's back,
 /// and the conflict may have kept an older interval from removing it again.
-pub fn keep_whole(scratch: &Scratch<'_>, before: &Tree, kept: &BTreeSet<Vec<u8>>) -> Result<()> {
+pub(super) fn keep_whole(scratch: &Scratch<'_>, before: &Tree, kept: &BTreeSet<Vec<u8>>) -> Result<()> {
     for path in kept.iter().filter(|path| path::names(path).all(|name| name != units::GIT)) {
         if let Some(file) = before.view.find(before.root.ino, path)?
             && file.inode.kind == FileKind::Regular

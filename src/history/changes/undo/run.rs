@@ -62,7 +62,7 @@ pub struct RunDetails<'a> {
 }
 
 /// The undo of one run in one zone, and what its earlier attempts have found out.
-pub struct RunUndo<'a> {
+pub(crate) struct RunUndo<'a> {
     pub manager: &'a SnapshotManager,
     pub request: &'a UndoRequest<'a>,
     pub details: RunDetails<'a>,

@@ -15,13 +15,13 @@ use crate::hidden_branch::HiddenBranch;
 use crate::rules::{Draft, FileStat, Files};
 
 /// A branch of the live directory that is removed when this is dropped.
-pub struct Scratch<'a> {
+pub(crate) struct Scratch<'a> {
     branch: HiddenBranch<'a>,
     pub view: View,
 }
 
 /// The content of a file that is put into a [`Scratch`].
-pub enum Source<'a> {
+pub(crate) enum Source<'a> {
     /// A file of a snapshot, whose content is shared. Of a directory, only the attributes are taken.
     File(&'a View, FoundFile),
     /// New bytes, for a file with the owner and the access of its directory.
@@ -31,23 +31,23 @@ pub enum Source<'a> {
 }
 
 impl<'a> Scratch<'a> {
-    pub fn new(catalog: &'a Catalog, parent: &Timeline, dir: Ino) -> crate::error::Result<Scratch<'a>> {
+    pub(super) fn new(catalog: &'a Catalog, parent: &Timeline, dir: Ino) -> crate::error::Result<Scratch<'a>> {
         let branch = HiddenBranch::create(catalog, parent, dir)?;
         let zone = branch.timeline.zone.clone();
         Ok(Scratch { view: View::new(catalog.engine.fs.clone(), zone, dir), branch })
     }
 
     /// The snapshot of the live directory that it started from.
-    pub fn start(&self) -> &Snapshot {
+    pub(super) fn start(&self) -> &Snapshot {
         &self.branch.start
     }
 
-    pub fn changed_inodes(&self) -> Result<BTreeSet<Ino>> {
+    pub(super) fn changed_inodes(&self) -> Result<BTreeSet<Ino>> {
         self.branch.timeline.branch.as_ref().ok_or(Error::Invalid)?.1.changed_inodes()
     }
 
     /// Applies a plan whose side *ours* is this branch. Returns what [`Plan::renumbered`] does.
-    pub fn apply(&self, plan: &Plan<'_>) -> Result<Vec<(Ino, Ino)>> {
+    pub(super) fn apply(&self, plan: &Plan<'_>) -> Result<Vec<(Ino, Ino)>> {
         let mut staging = self.staging();
         let patch = plan.patch(&mut staging)?;
         let renumbered = plan.renumbered(&patch);
@@ -56,7 +56,7 @@ impl<'a> Scratch<'a> {
 
     /// Creates or replaces the file at a path from `top`, with the directories that are missing. Returns `false` if a
     /// directory is in its place, or a file in that of a directory.
-    pub fn put(&self, top: Ino, path: &[u8], source: Source<'_>) -> Result<bool> {
+    pub(super) fn put(&self, top: Ino, path: &[u8], source: Source<'_>) -> Result<bool> {
         let mut patch = Patch::default();
         let mut names = path::names(path).peekable();
         let mut parent = top;
@@ -85,7 +85,7 @@ impl<'a> Scratch<'a> {
     }
 
     /// Removes the file or the empty directory at a path from `top`. Returns whether there was one.
-    pub fn remove(&self, top: Ino, path: &[u8]) -> Result<bool> {
+    pub(super) fn remove(&self, top: Ino, path: &[u8]) -> Result<bool> {
         let Some((dir, name)) = path::ancestors(path).next() else { return Ok(false) };
         let Some(parent) = self.view.find(top, dir)? else { return Ok(false) };
         let found = self.view.find(parent.ino, name)?;
@@ -98,7 +98,7 @@ impl<'a> Scratch<'a> {
 
     /// Makes everything at and below `top` as `source` has it. Returns `false` if it cannot create that, because a
     /// file is in the place of a directory above.
-    pub fn mirror(&self, source: &View, top: &[u8]) -> Result<bool> {
+    pub(super) fn mirror(&self, source: &View, top: &[u8]) -> Result<bool> {
         let root = self.view.root;
         let mut paths = vec![top.to_vec()];
         let mut next = 0;
@@ -132,7 +132,7 @@ impl<'a> Scratch<'a> {
     }
 
     /// Returns one of its directories, for the rules to edit.
-    pub fn draft(&self, dir: Ino) -> ScratchDir<'_> {
+    pub(super) fn draft(&self, dir: Ino) -> ScratchDir<'_> {
         ScratchDir { scratch: self, view: self.view.at(Some(dir)) }
     }
 
@@ -182,7 +182,7 @@ impl<'a> Scratch<'a> {
 }
 
 /// A directory of a [`Scratch`].
-pub struct ScratchDir<'a> {
+pub(crate) struct ScratchDir<'a> {
     scratch: &'a Scratch<'a>,
     view: View,
 }

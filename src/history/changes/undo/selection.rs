@@ -22,7 +22,7 @@ pub(super) struct Selection {
 impl Selection {
     /// Judges each change, and then holds back those that depend on one that stays. That takes two passes, because any
     /// name of a file can hold back all its others.
-    pub fn new(undo: &Undo<'_>, mut delta: Delta) -> Result<Selection> {
+    pub(super) fn new(undo: &Undo<'_>, mut delta: Delta) -> Result<Selection> {
         // The saved directories that do not come back, and the live files that stay as they are under all their names.
         let mut absent = HashSet::new();
         let mut held = HashSet::new();
@@ -73,7 +73,7 @@ impl Selection {
     }
 
     /// Describes the outcome of a plan for this selection. `top` is the live directory's path in its zone.
-    pub fn report(&self, undo: &Undo<'_>, plan: &Plan<'_>, top: &Path) -> Result<UndoReport> {
+    pub(super) fn report(&self, undo: &Undo<'_>, plan: &Plan<'_>, top: &Path) -> Result<UndoReport> {
         let moves = self.delta.changes.iter().filter_map(|change| match change {
             Change::Paired(Pair { old, new, moved: true, .. }) if plan.removes(old) => Some((&old.slot, new)),
             _ => None,

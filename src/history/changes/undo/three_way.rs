@@ -36,7 +36,7 @@ use crate::rules::git::refs;
 use crate::rules::git::revert::{GitOutcome, GitRevert};
 
 /// The state of an undo between its steps.
-pub struct Reverter<'a> {
+pub(crate) struct Reverter<'a> {
     pub zone: &'a dyn Zone,
     pub scratch: &'a Scratch<'a>,
     pub filter: Arc<Filter>,
@@ -60,7 +60,7 @@ pub struct Reverter<'a> {
 
 /// What the steps could not do, and what the caller has to know of their result. Paths start at the run's directory.
 #[derive(Default)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     /// The paths at which a change of the agent's stays.
     pub kept: BTreeSet<Vec<u8>>,
     /// A path, and what there is to say about it.
@@ -79,7 +79,7 @@ impl Reverter<'_> {
     }
 
     /// Reverts the agent's changes between two boundaries, in the hidden branch. Call it for the newest interval first.
-    pub fn revert_interval(&mut self, from: &Boundary, to: &Boundary, authors: &Authors) -> Result<()> {
+    pub(super) fn revert_interval(&mut self, from: &Boundary, to: &Boundary, authors: &Authors) -> Result<()> {
         let found = self.tree(&from.view)?;
         let left = self.tree(&to.view)?;
         let now = self.tree(&self.scratch.view)?;
@@ -233,7 +233,7 @@ impl Reverter<'_> {
     }
 
     /// Saves the commits that no ref may lead to any more, and completes the outcome.
-    pub fn finish(mut self) -> Result<Outcome> {
+    pub(super) fn finish(mut self) -> Result<Outcome> {
         let now = self.tree(&self.scratch.view)?;
         // An earlier undo, or a later step, may have taken back what a step could not.
         for path in std::mem::take(&mut self.outcome.kept) {
@@ -271,7 +271,7 @@ fn has_conflict(change: &Change, conflicts: &BTreeSet<Vec<u8>>) -> bool {
 }
 
 /// Returns whether a path has the same file as when the run began, or none on both sides.
-pub fn is_as_at_start(start: &Tree, now: &Tree, path: &[u8]) -> Result<bool> {
+pub(super) fn is_as_at_start(start: &Tree, now: &Tree, path: &[u8]) -> Result<bool> {
     Ok(match (start.view.find(start.root.ino, path)?, now.view.find(now.root.ino, path)?) {
         (Some(old), Some(new)) => !old.inode.is_dir() && start.view.version(&old).is_same(now.view.version(&new))?,
         (old, new) => old.is_none() && new.is_none(),

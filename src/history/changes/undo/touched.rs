@@ -10,7 +10,7 @@ use crate::changes::path;
 use crate::units::{DATABASE, stem};
 
 /// A [`Touched`] that is queried with paths from the snapshot's directory.
-pub struct Footprint<'a> {
+pub(crate) struct Footprint<'a> {
     touched: &'a Touched,
     /// The directories of the touched paths.
     parents: HashSet<&'a [u8]>,
@@ -21,7 +21,7 @@ pub struct Footprint<'a> {
 }
 
 impl<'a> Footprint<'a> {
-    pub fn new(touched: &'a Touched, tops: [&'a [u8]; 2]) -> Footprint<'a> {
+    pub(super) fn new(touched: &'a Touched, tops: [&'a [u8]; 2]) -> Footprint<'a> {
         let parents = touched.paths.iter().filter_map(|path| path::ancestors(path).next());
         let parents = parents.map(|(dir, _)| if dir.is_empty() { b"/" } else { dir }).collect();
         let mut tops = tops.to_vec();
@@ -31,34 +31,34 @@ impl<'a> Footprint<'a> {
         Footprint { touched, parents, ancestors, tops }
     }
 
-    pub fn inodes(&self) -> impl Iterator<Item = Ino> {
+    pub(super) fn inodes(&self) -> impl Iterator<Item = Ino> {
         self.touched.inodes.iter().copied()
     }
 
-    pub fn has_created(&self, ino: Ino) -> bool {
+    pub(super) fn has_created(&self, ino: Ino) -> bool {
         self.touched.created.contains(&ino)
     }
 
-    pub fn has_inode(&self, ino: Ino) -> bool {
+    pub(super) fn has_inode(&self, ino: Ino) -> bool {
         self.touched.inodes.contains(&ino)
     }
 
-    pub fn has_path(&self, path: &[u8]) -> bool {
+    pub(super) fn has_path(&self, path: &[u8]) -> bool {
         self.journal_paths(path).any(|path| self.touched.paths.contains(&path))
     }
 
     /// Returns whether an entry of the directory was touched.
-    pub fn has_path_in(&self, dir: &[u8]) -> bool {
+    pub(super) fn has_path_in(&self, dir: &[u8]) -> bool {
         self.journal_paths(dir).any(|dir| self.parents.contains(&*dir))
     }
 
     /// Returns whether anything below a directory was touched.
-    pub fn has_path_below(&self, dir: &[u8]) -> bool {
+    pub(super) fn has_path_below(&self, dir: &[u8]) -> bool {
         self.journal_paths(dir).any(|dir| self.ancestors.contains(&*dir))
     }
 
     /// Returns the directories below which something was touched, as paths from the snapshot's directory.
-    pub fn dirs_above(&self) -> impl Iterator<Item = &'a [u8]> {
+    pub(super) fn dirs_above(&self) -> impl Iterator<Item = &'a [u8]> {
         let below = |dir: &'a [u8], top: &[u8]| {
             let dir = dir.strip_prefix(b"/").filter(|dir| path::is_within(dir, top))?.get(top.len()..)?;
             Some(dir.strip_prefix(b"/").unwrap_or(dir))
@@ -67,7 +67,7 @@ impl<'a> Footprint<'a> {
     }
 
     /// Returns whether one has touched a database's journal, and the other any file of the same database.
-    pub fn shares_database_with(&self, other: &Footprint<'_>) -> bool {
+    pub(super) fn shares_database_with(&self, other: &Footprint<'_>) -> bool {
         [(self.touched, other.touched), (other.touched, self.touched)].into_iter().any(|(one, another)| {
             let journals = one.paths.iter().filter(|path| stem(path).len() < path.len());
             let mut files =

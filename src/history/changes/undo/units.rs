@@ -24,7 +24,7 @@ use crate::rules::units::{database_files, is_shared_memory, stem};
 
 /// A directory of git's with a `HEAD`, as the agent found and left it.
 #[derive(Clone)]
-pub struct GitDirs {
+pub(crate) struct GitDirs {
     pub found: Option<Entry>,
     pub left: Option<Entry>,
 }
@@ -40,7 +40,7 @@ struct Directories {
 }
 
 /// The trees of one interval, and what is known of their units.
-pub struct Units<'a> {
+pub(crate) struct Units<'a> {
     pub found: &'a Tree,
     pub left: &'a Tree,
     pub now: &'a Tree,
@@ -61,7 +61,7 @@ pub struct Units<'a> {
 impl Units<'_> {
     /// Returns the change, or in a repository the removal and the addition that a rename of a file consists of. Git
     /// renames a lock file to give it its meaning, and a boundary often falls just before that.
-    pub fn split(&mut self, change: Change) -> Result<Vec<Change>> {
+    pub(super) fn split(&mut self, change: Change) -> Result<Vec<Change>> {
         if let Change::Paired(Pair { old, new, moved: true, .. }) = &change
             && !old.is_dir()
             && self.repository_of(self.left, old)?.is_some()
@@ -72,7 +72,7 @@ impl Units<'_> {
     }
 
     /// Decides about a change that the agent had a part in.
-    pub fn treat(&mut self, change: &Change) -> Result<Treatment> {
+    pub(super) fn treat(&mut self, change: &Change) -> Result<Treatment> {
         let entry = entries(change).0.unwrap_or(change.entry());
         let tree = if matches!(change, Change::Added(_)) { self.found } else { self.left };
         let Some(Repository { dir: top, kind }) = self.repository_of(tree, entry)? else {
@@ -127,7 +127,7 @@ impl Units<'_> {
     }
 
     /// Returns the paths that a forced undo takes whole from the start of the interval, for a change that conflicts.
-    pub fn forced_paths(&mut self, change: &Change) -> Result<Vec<Vec<u8>>> {
+    pub(super) fn forced_paths(&mut self, change: &Change) -> Result<Vec<Vec<u8>>> {
         let (left, found) = entries(change);
         let entry = change.entry();
         let tree = if found.is_some() { self.found } else { self.left };
@@ -259,7 +259,7 @@ impl Units<'_> {
 }
 
 /// If a directory is `worktrees/NAME` of a git repository, returns the repository, which has its objects.
-pub fn main_repository(tree: &Tree, dir: &Entry) -> Result<Option<Entry>> {
+pub(super) fn main_repository(tree: &Tree, dir: &Entry) -> Result<Option<Entry>> {
     if path::ancestors(&dir.path).next().and_then(|(parent, _)| path::names(parent).last()) != Some(b"worktrees") {
         return Ok(None);
     }

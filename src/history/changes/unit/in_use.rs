@@ -20,7 +20,7 @@ use crate::rules::units;
 
 /// Fails if a patch adds, removes, renames or rewrites a file of a database that is open on this node, or locked on
 /// another member.
-pub fn check_open_databases(catalog: &Catalog, timeline: &Timeline, patch: &Patch) -> Attempt<()> {
+pub(crate) fn check_open_databases(catalog: &Catalog, timeline: &Timeline, patch: &Patch) -> Attempt<()> {
     let fs = &catalog.engine.fs;
     let view = View::new(fs.clone(), timeline.zone.clone(), timeline.top);
     let front_end = catalog.front_end();
@@ -59,7 +59,7 @@ fn is_open_database(view: &View, dir: Ino, name: &[u8], is_open: &dyn Fn(Ino) ->
 }
 
 /// Returns the members that hold locks on a file. SQLite holds one for as long as it has a database in WAL mode open.
-pub fn lock_holders(zone: &dyn Zone, ino: Ino) -> Result<BTreeSet<u64>> {
+pub(crate) fn lock_holders(zone: &dyn Zone, ino: Ino) -> Result<BTreeSet<u64>> {
     if !zone.is_replicated() {
         return Ok(BTreeSet::new());
     }

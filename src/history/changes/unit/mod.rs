@@ -9,23 +9,23 @@ use std::collections::HashMap;
 
 use nexus_kernel::{Ino, Result};
 
-pub use self::in_use::check_open_databases;
+pub(crate) use self::in_use::check_open_databases;
 #[cfg(feature = "cluster")]
-pub use self::in_use::lock_holders;
-pub use self::version::UnitVersion;
+pub(crate) use self::in_use::lock_holders;
+pub(crate) use self::version::UnitVersion;
 use super::tree::{Entry, Tree};
 use crate::rules::units;
-pub use crate::rules::units::{RepositoryKind, UnitKind};
+pub(crate) use crate::rules::units::{RepositoryKind, UnitKind};
 
 /// A repository's own directory, such as `.git`.
 #[derive(Clone)]
-pub struct Repository {
+pub(crate) struct Repository {
     pub dir: Entry,
     pub kind: RepositoryKind,
 }
 
 /// Returns the kind of repository that a directory is, by its name or, for a bare one, by its content.
-pub fn repository_kind(tree: &Tree, dir: &Entry) -> Result<Option<RepositoryKind>> {
+pub(super) fn repository_kind(tree: &Tree, dir: &Entry) -> Result<Option<RepositoryKind>> {
     if !dir.is_dir() {
         return Ok(None);
     }
@@ -33,7 +33,7 @@ pub fn repository_kind(tree: &Tree, dir: &Entry) -> Result<Option<RepositoryKind
 }
 
 /// Returns the outermost repository that an entry is, or is in.
-pub fn repository_of(tree: &Tree, entry: &Entry) -> Result<Option<Repository>> {
+pub(super) fn repository_of(tree: &Tree, entry: &Entry) -> Result<Option<Repository>> {
     let mut found = None;
     let mut at = entry.clone();
     loop {
@@ -48,7 +48,7 @@ pub fn repository_of(tree: &Tree, entry: &Entry) -> Result<Option<Repository>> {
 }
 
 /// Finds the outermost repositories of many entries of one side of a merge, and examines each directory once.
-pub struct Repositories<'a> {
+pub(crate) struct Repositories<'a> {
     tree: &'a Tree,
     /// All sides. A bare repository counts although one of them has lost its `HEAD`.
     sides: [&'a Tree; 3],
@@ -56,12 +56,12 @@ pub struct Repositories<'a> {
 }
 
 impl<'a> Repositories<'a> {
-    pub fn new(tree: &'a Tree, sides: [&'a Tree; 3]) -> Repositories<'a> {
+    pub(super) fn new(tree: &'a Tree, sides: [&'a Tree; 3]) -> Repositories<'a> {
         Repositories { tree, sides, dirs: HashMap::new() }
     }
 
     /// Returns the outermost repository that an entry is, or is in.
-    pub fn of(&mut self, entry: &Entry) -> Result<Option<Repository>> {
+    pub(super) fn of(&mut self, entry: &Entry) -> Result<Option<Repository>> {
         let mut unknown = Vec::new();
         let mut at = if entry.is_dir() { entry.clone() } else { self.tree.parent(entry)? };
         let mut found = loop {

@@ -11,7 +11,7 @@ use crate::changes::tree::{Entry, Tree};
 use crate::rules::units::{self, UnitKind};
 
 /// A unit on one side. It has no files if that side lacks it.
-pub struct UnitVersion<'a> {
+pub(crate) struct UnitVersion<'a> {
     tree: &'a Tree,
     kind: UnitKind,
     /// A repository's entries by their paths from its directory, or a database's by their names.
@@ -19,7 +19,7 @@ pub struct UnitVersion<'a> {
 }
 
 /// A path at which two versions of a unit differ.
-pub struct Difference {
+pub(crate) struct Difference {
     pub key: Vec<u8>,
     /// It is only in a cache, and so is no change.
     pub is_cache: bool,
@@ -27,7 +27,7 @@ pub struct Difference {
 
 impl<'a> UnitVersion<'a> {
     /// Reads the version that consists of `members`: a repository's directory, or the files of a database.
-    pub fn read(tree: &'a Tree, kind: UnitKind, members: &[Entry]) -> Result<UnitVersion<'a>> {
+    pub(crate) fn read(tree: &'a Tree, kind: UnitKind, members: &[Entry]) -> Result<UnitVersion<'a>> {
         let mut files = BTreeMap::new();
         for member in members {
             if kind == UnitKind::Database {
@@ -42,7 +42,7 @@ impl<'a> UnitVersion<'a> {
     }
 
     /// Returns where two versions differ in type, content or attributes, parents first.
-    pub fn differences(&self, other: &UnitVersion<'_>) -> Result<Vec<Difference>> {
+    pub(crate) fn differences(&self, other: &UnitVersion<'_>) -> Result<Vec<Difference>> {
         let mut keys = Vec::from_iter(other.files.keys().filter(|key| !self.files.contains_key(*key)));
         for (key, mine) in &self.files {
             match other.files.get(key) {
@@ -55,7 +55,7 @@ impl<'a> UnitVersion<'a> {
     }
 
     /// Returns whether two versions differ at most in caches.
-    pub fn agrees_with(&self, other: &UnitVersion<'_>) -> Result<bool> {
+    pub(crate) fn agrees_with(&self, other: &UnitVersion<'_>) -> Result<bool> {
         Ok(self.differences(other)?.iter().all(|difference| difference.is_cache))
     }
 

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 const INO_BLOCK: u64 = 16;
 
 /// A clock that is wrong by some seconds, and advances one nanosecond per reading.
-pub struct SkewedClock(pub i64, pub AtomicU32);
+pub(crate) struct SkewedClock(pub i64, pub AtomicU32);
 
 impl Clock for SkewedClock {
     fn now(&self) -> Timestamp {
@@ -28,7 +28,7 @@ impl Clock for SkewedClock {
     }
 }
 
-pub fn new_zone(id: u8, content: &Arc<Blobs>, clock: Arc<SkewedClock>) -> Arc<DirectZone> {
+pub(super) fn new_zone(id: u8, content: &Arc<Blobs>, clock: Arc<SkewedClock>) -> Arc<DirectZone> {
     let format = Command::Format { id: [id; 16], hash_seed: 7, mode: 0o755, uid: 0, gid: 0, now: clock.now() };
     let metastore = Arc::new(MemoryMetastore::default());
     Arc::new(DirectZone::open_or_format_as(metastore, content.clone(), clock, &format).unwrap())
@@ -36,7 +36,7 @@ pub fn new_zone(id: u8, content: &Arc<Blobs>, clock: Arc<SkewedClock>) -> Arc<Di
 
 /// The content of all members, with one blob for each write.
 #[derive(Default)]
-pub struct Blobs {
+pub(crate) struct Blobs {
     pub stored: Mutex<BTreeMap<BlobId, Vec<u8>>>,
     /// The error of all reads, while their sources do not respond.
     pub outage: Mutex<Option<Error>>,
@@ -44,7 +44,7 @@ pub struct Blobs {
 }
 
 impl Blobs {
-    pub fn put(&self, data: &[u8]) -> BlobSlice {
+    pub(super) fn put(&self, data: &[u8]) -> BlobSlice {
         let blob = BlobId(self.made.fetch_add(1, Ordering::Relaxed) + 1);
         self.stored.lock().insert(blob, data.to_vec());
         BlobSlice { len: data.len() as u64, blob, blob_offset: 0, crc: 0 }
@@ -90,14 +90,14 @@ impl ContentStore for Blobs {
 
 /// What becomes of a proposal whose outcome its member does not learn.
 #[derive(Clone, Copy, Debug)]
-pub enum Fault {
+pub(crate) enum Fault {
     Lost,
     Applied,
     Late,
 }
 
 #[derive(Default)]
-pub struct LinkState {
+pub(crate) struct LinkState {
     /// The next fault, and how many proposals succeed before it.
     pub fault: Option<(Fault, usize)>,
     /// The proposals that are still in flight.
@@ -110,7 +110,7 @@ pub struct LinkState {
 }
 
 /// A member's replica. It is always current, like that of a member that is offline by hand.
-pub struct Link {
+pub(crate) struct Link {
     zone: Arc<DirectZone>,
     clock: Arc<SkewedClock>,
     pub state: Mutex<LinkState>,
@@ -121,15 +121,15 @@ fn is_patch(command: &Command) -> bool {
 }
 
 impl Link {
-    pub fn new(zone: Arc<DirectZone>, clock: Arc<SkewedClock>) -> Link {
+    pub(super) fn new(zone: Arc<DirectZone>, clock: Arc<SkewedClock>) -> Link {
         Link { zone, clock, state: Mutex::default() }
     }
 
-    pub fn commit(&self, command: &Command) -> Result<Outcome> {
+    pub(super) fn commit(&self, command: &Command) -> Result<Outcome> {
         self.zone.propose(command).inspect(|_| self.state.lock().patches += usize::from(is_patch(command)))
     }
 
-    pub fn commit_rivals(&self) {
+    pub(super) fn commit_rivals(&self) {
         for command in std::mem::take(&mut self.state.lock().rivals) {
             self.zone.propose(&command).unwrap();
         }

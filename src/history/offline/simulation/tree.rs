@@ -16,10 +16,10 @@ use nexus_kernel::{Command, Ino, NexusFs, StoreId, Table, Zone};
 use super::network::Blobs;
 
 /// The content of a file that cannot be read.
-pub const UNREADABLE: &str = "?";
+pub(super) const UNREADABLE: &str = "?";
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct File {
+pub(crate) struct File {
     pub ino: Ino,
     pub kind: FileKind,
     pub mode: u32,
@@ -27,30 +27,30 @@ pub struct File {
 }
 
 /// The files of one version of a unit, by what follows its stem in their paths.
-pub type Unit = BTreeMap<String, String>;
+pub(crate) type Unit = BTreeMap<String, String>;
 
 /// Everything below the root, by path.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct Tree(pub BTreeMap<String, File>);
+pub(crate) struct Tree(pub BTreeMap<String, File>);
 
-pub fn tokens(data: &str) -> impl Iterator<Item = String> {
+pub(super) fn tokens(data: &str) -> impl Iterator<Item = String> {
     data.split_terminator([',', '.']).map(String::from)
 }
 
-pub fn split(path: &str) -> (&str, &str) {
+pub(super) fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
-pub fn join(dir: &str, name: &str) -> String {
+pub(super) fn join(dir: &str, name: &str) -> String {
     if dir.is_empty() { name.into() } else { format!("{dir}/{name}") }
 }
 
-pub fn is_within(path: &str, top: &str) -> bool {
+pub(super) fn is_within(path: &str, top: &str) -> bool {
     path.strip_prefix(top).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// Returns the stem of the unit that a path is part of. The names of all databases start with `app.`.
-pub fn unit_stem(path: &str) -> Option<&str> {
+pub(super) fn unit_stem(path: &str) -> Option<&str> {
     match path.find(".git") {
         Some(at) => Some(&path[..path[at..].find('/').map_or(path.len(), |len| at + len)]),
         None => path.contains("app.").then(|| path.trim_end_matches("-wal")),
@@ -59,7 +59,7 @@ pub fn unit_stem(path: &str) -> Option<&str> {
 
 impl Tree {
     /// Reads a zone, and checks that its link counts, parents and name index agree with its entries.
-    pub fn read(fs: &NexusFs, zone: &dyn Zone) -> Tree {
+    pub(super) fn read(fs: &NexusFs, zone: &dyn Zone) -> Tree {
         let (mut inodes, mut entries) = (BTreeMap::<Ino, Inode>::new(), BTreeMap::<Ino, Vec<Dentry>>::new());
         scan::pages(zone, Table::Inode, 0, u64::MAX, &mut |key, value| {
             inodes.insert(Ino(keys::parse_one(key)?), model::decode("inode", value)?);
@@ -111,18 +111,18 @@ impl Tree {
     }
 
     /// Returns the tree without the inode numbers of executables, which a merge replaces.
-    pub fn without_program_inodes(&self) -> Tree {
+    pub(super) fn without_program_inodes(&self) -> Tree {
         let mut tree = self.clone();
         let programs = tree.0.values_mut().filter(|file| file.kind == FileKind::Regular && file.mode & 0o111 != 0);
         programs.for_each(|file| file.ino = Ino(0));
         tree
     }
 
-    pub fn ino(&self, path: &str) -> Ino {
+    pub(super) fn ino(&self, path: &str) -> Ino {
         if path.is_empty() { Ino::ROOT } else { self.0[path].ino }
     }
 
-    pub fn units(&self) -> BTreeMap<&str, Unit> {
+    pub(super) fn units(&self) -> BTreeMap<&str, Unit> {
         let mut units = BTreeMap::<_, Unit>::new();
         for (path, file) in &self.0 {
             if let Some(stem) = unit_stem(path) {
@@ -133,7 +133,7 @@ impl Tree {
     }
 
     /// Renders the paths and the content on one line.
-    pub fn render(&self) -> String {
+    pub(super) fn render(&self) -> String {
         let render = |(path, file): (&String, &File)| match file.kind {
             FileKind::Directory => format!("{path}/"),
             _ => format!("{path}={}", file.data),
@@ -143,7 +143,7 @@ impl Tree {
 }
 
 /// Turns a script into commands, and applies it to a model.
-pub struct Editor<'a> {
+pub(crate) struct Editor<'a> {
     pub tree: &'a mut Tree,
     /// Supplies times and inode numbers.
     pub zone: &'a dyn Zone,
@@ -156,7 +156,7 @@ pub struct Editor<'a> {
 
 impl Editor<'_> {
     /// Runs commands that are separated by `;`.
-    pub fn run(mut self, script: &str) -> Vec<Command> {
+    pub(super) fn run(mut self, script: &str) -> Vec<Command> {
         for line in script.split(';') {
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 [] => {}

@@ -9,13 +9,13 @@ const NAMES: [&str; 4] = ["f", "g.txt", "d", "e"];
 /// The length of a token with its end.
 const TOKEN_BYTES: usize = 4;
 
-pub struct Workload {
+pub(crate) struct Workload {
     pub rng: Rng,
     tokens: usize,
 }
 
 impl Workload {
-    pub fn new(seed: u64) -> Workload {
+    pub(super) fn new(seed: u64) -> Workload {
         Workload { rng: Rng::with_seed(seed), tokens: 0 }
     }
 
@@ -34,7 +34,7 @@ impl Workload {
     }
 
     /// Returns one operation, as the scripts that may commit separately.
-    pub fn next(&mut self, tree: &Tree) -> Vec<String> {
+    pub(super) fn next(&mut self, tree: &Tree) -> Vec<String> {
         loop {
             if let Some(scripts) = self.attempt(tree) {
                 return scripts;

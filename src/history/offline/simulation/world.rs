@@ -48,7 +48,7 @@ struct Away {
     has_tried: bool,
 }
 
-pub struct World {
+pub(crate) struct World {
     zone: Arc<DirectZone>,
     blobs: Arc<Blobs>,
     fs: Arc<NexusFs>,
@@ -67,7 +67,7 @@ pub struct World {
 
 impl World {
     /// Creates a zone with one member for each error of a clock, in seconds. Their names are `a`, `b` and so on.
-    pub fn new(skews: &[i64]) -> World {
+    pub(super) fn new(skews: &[i64]) -> World {
         let blobs = Arc::<Blobs>::default();
         let clock = |skew| Arc::new(SkewedClock(skew, Default::default()));
         let zone = new_zone(100, &blobs, clock(0));
@@ -91,20 +91,20 @@ impl World {
         World { zone, blobs, fs: Arc::new(fs), nodes, tree, written, erased, versions, has_expired, trace }
     }
 
-    pub fn is_offline(&self, who: usize) -> bool {
+    pub(super) fn is_offline(&self, who: usize) -> bool {
         self.nodes[who].away.is_some()
     }
 
-    pub fn is_expired(&self, who: usize) -> bool {
+    pub(super) fn is_expired(&self, who: usize) -> bool {
         self.nodes[who].away.as_ref().is_some_and(|away| away.is_expired)
     }
 
     /// Returns the files that a member sees.
-    pub fn view(&self, who: usize) -> &Tree {
+    pub(super) fn view(&self, who: usize) -> &Tree {
         self.nodes[who].away.as_ref().map_or(&self.tree, |away| &away.tree)
     }
 
-    pub fn conflicts(&self) -> Vec<ConflictRecord> {
+    pub(super) fn conflicts(&self) -> Vec<ConflictRecord> {
         ConflictRecord::all(&*self.zone).unwrap().into_iter().map(|(_, record)| record).collect()
     }
 
@@ -139,7 +139,7 @@ impl World {
         }
     }
 
-    pub fn run(&mut self, who: usize, script: &str) {
+    pub(super) fn run(&mut self, who: usize, script: &str) {
         self.trace.push(format!("{who}: {script}"));
         let mut tree = self.view(who).clone();
         let node = &self.nodes[who];
@@ -160,7 +160,7 @@ impl World {
     }
 
     /// Runs a script offline, whose first command fails once because the disk takes only `writes` more changes.
-    pub fn run_with_retry(&mut self, who: usize, script: &str, writes: usize) {
+    pub(super) fn run_with_retry(&mut self, who: usize, script: &str, writes: usize) {
         let mut tree = self.view(who).clone();
         let branch = self.nodes[who].away.as_ref().unwrap().branch.clone();
         let commands = self.commands(&mut tree, &*branch, script);
@@ -173,7 +173,7 @@ impl World {
     }
 
     /// Gives a member that is online the newest base, after taking one if `is_new`.
-    pub fn renew(&mut self, who: usize, is_new: bool) {
+    pub(super) fn renew(&mut self, who: usize, is_new: bool) {
         self.trace.push(format!("{who} renews, new base: {is_new}"));
         let member = &self.nodes[who].member;
         if is_new {
@@ -183,7 +183,7 @@ impl World {
     }
 
     /// Takes a member offline with scripts in flight, of which the zone commits the first `committed`.
-    pub fn leave(&mut self, who: usize, scripts: &[&str], committed: usize) {
+    pub(super) fn leave(&mut self, who: usize, scripts: &[&str], committed: usize) {
         let member = self.nodes[who].member.clone();
         if !member.is_ready().unwrap() {
             self.renew(who, true);
@@ -220,7 +220,7 @@ impl World {
     }
 
     /// Takes a member offline with one group in flight, of which the zone refuses the first command and commits the rest.
-    pub fn leave_with_refusal(&mut self, who: usize, script: &str) {
+    pub(super) fn leave_with_refusal(&mut self, who: usize, script: &str) {
         self.renew(who, true);
         let member = self.nodes[who].member.clone();
         let mut tree = self.tree.clone();
@@ -249,7 +249,7 @@ impl World {
     }
 
     /// Tries to merge while all reads of content fail with `error`. Returns whether the merge succeeded.
-    pub fn merge_during_outage(&mut self, who: usize, error: Error) -> bool {
+    pub(super) fn merge_during_outage(&mut self, who: usize, error: Error) -> bool {
         let Node { member, away, .. } = &self.nodes[who];
         *self.blobs.outage.lock() = Some(error);
         let mut upload = Upload::new(member, away.as_ref().unwrap().branch.clone(), self.fs.clone(), ZoneIndex(0));
@@ -259,12 +259,12 @@ impl World {
     }
 
     /// Erases the zone's record of what became of a member's changes in flight, as a proposal after a restart does.
-    pub fn erase_outcomes(&mut self, who: usize) {
+    pub(super) fn erase_outcomes(&mut self, who: usize) {
         self.nodes[who].away.as_mut().unwrap().committed = 0;
     }
 
     /// Restarts a member's process.
-    pub fn crash(&mut self, who: usize) {
+    pub(super) fn crash(&mut self, who: usize) {
         self.trace.push(format!("{who} crashes"));
         let Node { member, away, .. } = &mut self.nodes[who];
         member.cache = Arc::new(BranchCache::new(CACHE_BYTES));
@@ -276,7 +276,7 @@ impl World {
     }
 
     /// Has the next patch of `who` overtaken by a script of `rival`, which is online. A merge must follow.
-    pub fn race(&mut self, who: usize, rival: usize, script: &str) {
+    pub(super) fn race(&mut self, who: usize, rival: usize, script: &str) {
         self.trace.push(format!("{rival}, during the merge: {script}"));
         let mut tree = self.tree.clone();
         let zone = self.nodes[rival].member.shared.clone();
@@ -287,7 +287,7 @@ impl World {
     }
 
     /// Tries to merge a member's changes. With a fault, it stays offline even if the merge succeeds, as after a crash.
-    pub fn merge(&mut self, who: usize, fault: Option<(Fault, usize)>) {
+    pub(super) fn merge(&mut self, who: usize, fault: Option<(Fault, usize)>) {
         self.trace.push(format!("{who} merges, fault: {fault:?}"));
         let Node { member, link, away, .. } = &mut self.nodes[who];
         let away = away.as_mut().unwrap();
@@ -336,7 +336,7 @@ impl World {
     }
 
     /// Commits the proposals of a member that were still in flight.
-    pub fn deliver(&mut self, who: usize) {
+    pub(super) fn deliver(&mut self, who: usize) {
         let late = std::mem::take(&mut self.nodes[who].link.state.lock().late);
         for command in late {
             let result = self.nodes[who].link.commit(&command).map(drop);
@@ -348,7 +348,7 @@ impl World {
     }
 
     /// Removes the oldest base.
-    pub fn expire(&mut self) {
+    pub(super) fn expire(&mut self) {
         let Some(oldest) = read(&*self.zone, base::all).unwrap().into_iter().next() else { return };
         self.trace.push("the oldest base expires".into());
         self.nodes[0].member.expire(&oldest).unwrap();
@@ -359,14 +359,14 @@ impl World {
     }
 
     /// Collects garbage, but leaves its content readable, as on a member that has not deleted it yet.
-    pub fn drop_records_of_garbage(&mut self) {
+    pub(super) fn drop_records_of_garbage(&mut self) {
         let stored = self.blobs.stored.lock().clone();
         self.collect_garbage();
         *self.blobs.stored.lock() = stored;
     }
 
     /// Frees the orphans, the history and the content that the zone does not need.
-    pub fn collect_garbage(&mut self) {
+    pub(super) fn collect_garbage(&mut self) {
         self.trace.push("garbage is collected".into());
         let zone = &*self.zone;
         zone.propose(&Command::Reap { inos: scan::orphans(zone, Ino(1), usize::MAX).unwrap(), budget: 4096 }).unwrap();
@@ -390,7 +390,7 @@ impl World {
     }
 
     /// Brings all members back, and checks that nothing is lost.
-    pub fn finish(&mut self) {
+    pub(super) fn finish(&mut self) {
         for who in 0..self.nodes.len() {
             if self.is_offline(who) {
                 self.merge(who, None);

@@ -28,13 +28,13 @@ impl TreeEntry {
         self.mode == TreeEntry::DIRECTORY
     }
 
-    pub fn is_submodule(&self) -> bool {
+    pub(super) fn is_submodule(&self) -> bool {
         self.mode == TreeEntry::SUBMODULE
     }
 }
 
 /// The entries of a directory, by name.
-pub type Entries = BTreeMap<Vec<u8>, TreeEntry>;
+pub(crate) type Entries = BTreeMap<Vec<u8>, TreeEntry>;
 
 /// The entries that two commits have at a path.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -79,7 +79,7 @@ impl<'a> Commits<'a> {
         self.read(&self.id(hex.as_bytes())?, ObjectKind::Blob)
     }
 
-    pub fn parents(&self, commit: &str) -> Result<Vec<String>, Unreadable> {
+    pub(crate) fn parents(&self, commit: &str) -> Result<Vec<String>, Unreadable> {
         let data = self.read(&self.id(commit.as_bytes())?, ObjectKind::Commit)?;
         let after_tree = data.split(|byte| *byte == b'\n').skip(1);
         Ok(after_tree.map_while(|line| line.strip_prefix(b"parent ")).map(|id| id.escape_ascii().to_string()).collect())
@@ -94,7 +94,7 @@ impl<'a> Commits<'a> {
     }
 
     /// What a directory has at a path.
-    pub fn below(&self, mut at: Option<TreeEntry>, path: &[u8]) -> Result<Option<TreeEntry>, Unreadable> {
+    pub(crate) fn below(&self, mut at: Option<TreeEntry>, path: &[u8]) -> Result<Option<TreeEntry>, Unreadable> {
         for name in names(path) {
             at = self.entries(at)?.get(name).copied();
         }
@@ -102,7 +102,7 @@ impl<'a> Commits<'a> {
     }
 
     /// The entries of a directory. Anything else has none.
-    pub fn entries(&self, dir: Option<TreeEntry>) -> Result<Rc<Entries>, Unreadable> {
+    fn entries(&self, dir: Option<TreeEntry>) -> Result<Rc<Entries>, Unreadable> {
         let Some(dir) = dir.filter(TreeEntry::is_dir) else { return Ok(Rc::default()) };
         let mut trees = self.trees.borrow_mut();
         if let Some(known) = trees.get(&dir.id) {
@@ -131,7 +131,7 @@ impl<'a> Commits<'a> {
     }
 
     /// The paths at which two commits differ, without the directories that both have.
-    pub fn differences(&self, old: &str, new: &str) -> Result<Vec<Difference>, Unreadable> {
+    pub(super) fn differences(&self, old: &str, new: &str) -> Result<Vec<Difference>, Unreadable> {
         let mut pending = vec![Difference { path: Vec::new(), old: self.at(old, b"")?, new: self.at(new, b"")? }];
         let mut found = Vec::new();
         let mut visited = 0;

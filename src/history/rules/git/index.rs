@@ -60,12 +60,12 @@ impl IndexEntry {
         IndexEntry { stat, id: committed.id.as_bytes().to_vec(), flags: 0, extended_flags: 0 }
     }
 
-    pub fn stages(&self, committed: TreeEntry) -> bool {
+    pub(super) fn stages(&self, committed: TreeEntry) -> bool {
         self.id == committed.id.as_bytes()
     }
 
     /// The regular file that git saw when it last looked.
-    pub fn file(&self) -> FileStat {
+    pub(super) fn file(&self) -> FileStat {
         let size = self.stat.last_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes));
         FileStat { kind: FileKind::Regular, size_bytes: size.into(), mtime: self.mtime() }
     }
@@ -80,7 +80,7 @@ impl IndexEntry {
     }
 
     /// The modification time that the working file had when git last looked.
-    pub fn mtime(&self) -> Timestamp {
+    pub(super) fn mtime(&self) -> Timestamp {
         let field = |number: usize| self.stat.as_chunks().0.get(number).map_or(0, |bytes| u32::from_be_bytes(*bytes));
         Timestamp { sec: field(MTIME_FIELD).into(), nsec: field(MTIME_FIELD + 1) }
     }
@@ -175,12 +175,12 @@ impl Index {
     }
 
     /// Returns an index for the same repository that has no entries.
-    pub fn emptied(&self) -> Index {
+    pub(super) fn emptied(&self) -> Index {
         Index { paths: BTreeMap::new(), algorithm: self.algorithm }
     }
 
     /// Returns whether there is an entry above or below `path`, which would make one name a file and a directory.
-    pub fn is_in_the_way_of(&self, path: &[u8]) -> bool {
+    pub(super) fn is_in_the_way_of(&self, path: &[u8]) -> bool {
         let inside = [path, b"/"].concat();
         self.paths.range(inside.clone()..).next().is_some_and(|(next, _)| next.starts_with(&inside))
             || path::ancestors(path).any(|(dir, _)| self.paths.contains_key(dir))

@@ -20,7 +20,7 @@ const MAX_CACHED_BYTES: u64 = 64 << 20;
 const CHECKSUM_BYTES: u64 = 20;
 
 /// The paths in an index, in order.
-pub type IndexPaths = Arc<[Vec<u8>]>;
+pub(crate) type IndexPaths = Arc<[Vec<u8>]>;
 
 thread_local! {
     /// The most recently used comes first.
@@ -56,7 +56,7 @@ impl Drop for IndexCache {
 }
 
 /// Returns the paths of [`Index::read`]. `files` is one version of the repository at `git_dir`, and `stat` is of its index.
-pub fn read_paths(files: &dyn Files, git_dir: &[u8], stat: FileStat) -> Result<Option<IndexPaths>> {
+pub(crate) fn read_paths(files: &dyn Files, git_dir: &[u8], stat: FileStat) -> Result<Option<IndexPaths>> {
     let read = || Ok(Index::read(files)?.map(|index| index.paths.into_keys().collect()));
     if VERSIONS.with_borrow(Option::is_none) || files.size_of(INDEX)?.is_none() {
         return read();

@@ -5,7 +5,7 @@ use super::refs::{HEAD, PACKED_REFS};
 use super::reftable;
 use crate::rules::path;
 
-pub const ALTERNATES: &[u8] = b"objects/info/alternates";
+pub(crate) const ALTERNATES: &[u8] = b"objects/info/alternates";
 
 /// The files in which git notes its last command. Nobody needs to hear that one was not taken back.
 const GIT_NOTES: [&[u8]; 7] =
@@ -120,7 +120,7 @@ pub fn common_dir(git_dir: &[u8]) -> &[u8] {
 }
 
 /// Returns whether a file in `objects` is temporary, or a cache that git rebuilds and that describes one set of packs.
-pub fn is_derived(path: &[u8]) -> bool {
+pub(crate) fn is_derived(path: &[u8]) -> bool {
     let name = path::names(path).last().unwrap_or_default();
     path.starts_with(b"objects/info/") && name != b"alternates"
         || [&b"tmp_"[..], b".tmp-", b"multi-pack-index"].iter().any(|prefix| name.starts_with(prefix))

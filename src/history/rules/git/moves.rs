@@ -15,7 +15,7 @@ use std::collections::{HashMap, HashSet};
 use super::reflog::{self, Line};
 
 /// What a reflog cannot say about two commits. The answer for one that cannot be read is the one that keeps more.
-pub trait Ancestry {
+pub(crate) trait Ancestry {
     fn parents_of(&self, commit: &str) -> Vec<String>;
     /// Whether moving a branch from `old` to `new` drops no commit.
     fn is_fast_forward(&self, old: &str, new: &str) -> bool;
@@ -60,7 +60,7 @@ pub struct Move {
 
 impl Move {
     /// Whether it has brought the work of others, on which the owner may have built by editing its files.
-    pub fn can_be_pinned(&self) -> bool {
+    pub(crate) fn can_be_pinned(&self) -> bool {
         self.is_checkout && !self.is_own_merge
     }
 }
@@ -111,7 +111,7 @@ pub fn is_pull_or_switch(line: Line<'_>) -> bool {
 
 impl Moves {
     /// `log` is the reflog as it is now, and `head` is the current commit.
-    pub fn read(log: &[u8], own: &AddedEntries, head: &str, ancestry: &dyn Ancestry) -> Moves {
+    pub(crate) fn read(log: &[u8], own: &AddedEntries, head: &str, ancestry: &dyn Ancestry) -> Moves {
         let mut moves = Moves::default();
         let mut lines = reflog::lines(log).skip_while(|line| own.point_of(*line).is_none()).peekable();
         while let Some(first) = lines.next() {
@@ -173,7 +173,7 @@ impl Moves {
     }
 
     /// Returns the moves that stay if `HEAD` ends at `head`, and those that go. Pinned checkouts always stay.
-    pub fn split(&self, head: &str, are_pinned: bool) -> [&[Move]; 2] {
+    pub(crate) fn split(&self, head: &str, are_pinned: bool) -> [&[Move]; 2] {
         let must_stay = |one: &Move| !one.is_own || are_pinned && one.can_be_pinned();
         let first_that_may_go = self.list.iter().rposition(must_stay).map_or(0, |last| last + 1);
         let mut own = self.list.iter().enumerate().skip(first_that_may_go);
@@ -186,12 +186,12 @@ impl Moves {
         self.list.split_at(first_that_goes.unwrap_or(self.list.len())).into()
     }
 
-    pub fn last_checkout(&self) -> Option<&Move> {
+    pub(super) fn last_checkout(&self) -> Option<&Move> {
         self.list.iter().rfind(|one| one.can_be_pinned())
     }
 
     /// Whether the run has come to a commit by checkouts alone.
-    pub fn is_checked_out(&self, commit: &[u8]) -> bool {
+    pub(super) fn is_checked_out(&self, commit: &[u8]) -> bool {
         let leads_there = |one: &Move| one.is_checkout && one.new.as_bytes() == commit;
         self.list.iter().any(|one| leads_there(one) && !self.own_commits.contains(&one.new))
     }

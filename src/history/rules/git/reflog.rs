@@ -8,7 +8,7 @@ pub struct Line<'a>(&'a [u8]);
 
 impl<'a> Line<'a> {
     /// What identifies the entry. The old id does not: git rewrites it when it drops the entry before.
-    pub fn key(self) -> &'a [u8] {
+    pub(super) fn key(self) -> &'a [u8] {
         self.0.splitn(2, |byte| *byte == b' ').nth(1).unwrap_or(self.0)
     }
 
@@ -29,7 +29,7 @@ impl<'a> Line<'a> {
     }
 
     /// Whether it records a commit that was made here, and not fetched.
-    pub fn is_new_commit(self) -> bool {
+    pub(crate) fn is_new_commit(self) -> bool {
         let is_rebased = self.message().windows(8).any(|words| words == b"(finish)");
         let is_merged = self.message().windows(10).any(|words| words == b"Merge made");
         let commands = [&b"commit"[..], b"cherry-pick", b"revert", b"am:"];
@@ -37,12 +37,12 @@ impl<'a> Line<'a> {
     }
 
     /// When the entry was made, in seconds since 1970.
-    pub fn time_sec(self) -> Option<i64> {
+    pub(super) fn time_sec(self) -> Option<i64> {
         let head = self.0.split(|byte| *byte == b'\t').next()?;
         std::str::from_utf8(head.trim_ascii().rsplit(|byte| *byte == b' ').nth(1)?).ok()?.parse().ok()
     }
 
-    pub fn message(self) -> &'a [u8] {
+    pub(super) fn message(self) -> &'a [u8] {
         self.0.splitn(2, |byte| *byte == b'\t').nth(1).unwrap_or_default()
     }
 }
@@ -56,7 +56,7 @@ fn keys(log: &[u8]) -> HashSet<&[u8]> {
 }
 
 /// Returns the entries that were added between `before` and `after`.
-pub fn added<'a>(before: &'a [u8], after: &'a [u8]) -> impl Iterator<Item = Line<'a>> {
+pub(super) fn added<'a>(before: &'a [u8], after: &'a [u8]) -> impl Iterator<Item = Line<'a>> {
     // A log is mostly appended to, and then may repeat an entry within one second.
     let appended = after.strip_prefix(before);
     let known = if appended.is_some() { HashSet::new() } else { keys(before) };

@@ -12,7 +12,7 @@ pub const HEAD: &[u8] = b"HEAD";
 pub const HEAD_LOG: &[u8] = b"logs/HEAD";
 pub const STASH: &[u8] = b"refs/stash";
 /// The list of stashes.
-pub const STASH_LOG: &[u8] = b"logs/refs/stash";
+const STASH_LOG: &[u8] = b"logs/refs/stash";
 pub const PACKED_REFS: &[u8] = b"packed-refs";
 /// A longer file is no loose ref.
 const MAX_REF_BYTES: u64 = 8 << 10;
@@ -64,7 +64,7 @@ pub fn describe_unreadable(error: &Error) -> Option<&'static str> {
 }
 
 /// Returns the refs that files of their own and `packed-refs` define, whichever format the repository has.
-pub fn read_loose(git_dir: &dyn Files) -> Result<Refs> {
+pub(super) fn read_loose(git_dir: &dyn Files) -> Result<Refs> {
     let mut refs = read_packed(git_dir)?;
     let mut pending = vec![HEAD.to_vec(), b"refs".to_vec()];
     while let Some(name) = pending.pop() {
@@ -98,12 +98,12 @@ pub fn read_with_worktrees(git_dir: &dyn Files) -> Result<Refs> {
 }
 
 /// Returns the refs in `packed-refs`, some of which a loose ref may override.
-pub fn read_packed(git_dir: &dyn Files) -> Result<Refs> {
+pub(super) fn read_packed(git_dir: &dyn Files) -> Result<Refs> {
     Ok(packed(&read_lines(git_dir, PACKED_REFS)?))
 }
 
 /// Returns the text of `packed-refs` or of a reflog, which is empty if there is no such file.
-pub fn read_lines(git_dir: &dyn Files, path: &[u8]) -> Result<Vec<u8>> {
+pub(super) fn read_lines(git_dir: &dyn Files, path: &[u8]) -> Result<Vec<u8>> {
     let text = git_dir.content(path, MAX_LIST_BYTES)?.unwrap_or_default();
     // Each line takes memory once it is parsed, however short it is.
     if text.iter().filter(|byte| **byte == b'\n').count() > MAX_REFS { Err(Error::FileTooLarge) } else { Ok(text) }
@@ -160,7 +160,7 @@ pub fn is_plain_name(name: &[u8]) -> bool {
 }
 
 /// Returns whether a name is that of a ref outside `refs/`, such as `HEAD` or `ORIG_HEAD`.
-pub fn is_root_name(name: &[u8]) -> bool {
+pub(super) fn is_root_name(name: &[u8]) -> bool {
     (1..=255).contains(&name.len()) && name.iter().all(|byte| byte.is_ascii_uppercase() || *byte == b'_')
 }
 

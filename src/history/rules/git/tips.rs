@@ -8,7 +8,7 @@ use super::reftable;
 use crate::rules::{Files, path};
 
 /// The directory in `refs` that gets the commits.
-pub const NAMESPACE: &str = "nexus";
+pub(crate) const NAMESPACE: &str = "nexus";
 /// The most git branches with new commits in one repository.
 const MAX_TIPS: usize = 256;
 /// Leaves room for git's `.lock` in a file name.

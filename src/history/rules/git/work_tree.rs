@@ -46,7 +46,7 @@ impl WorkTree {
     }
 
     /// The directory that has its objects and branches.
-    pub fn objects_in<'a>(&'a self, files: &'a dyn Files) -> Subtree<'a> {
+    pub(crate) fn objects_in<'a>(&'a self, files: &'a dyn Files) -> Subtree<'a> {
         Subtree { files, dir: common_dir(&self.git_dir) }
     }
 
@@ -56,11 +56,11 @@ impl WorkTree {
     }
 
     /// The reflog of `HEAD`.
-    pub fn head_log(&self, files: &dyn Files) -> Result<Vec<u8>> {
+    pub(crate) fn head_log(&self, files: &dyn Files) -> Result<Vec<u8>> {
         refs::read_log(&Subtree { files, dir: &self.git_dir }, HEAD)
     }
 
-    pub fn head_commit(&self, files: &dyn Files) -> Option<String> {
+    pub(crate) fn head_commit(&self, files: &dyn Files) -> Option<String> {
         let mut all = refs::read(&self.objects_in(files)).ok()?;
         all.insert(HEAD.to_vec(), self.head(files)?);
         Some(refs::resolve(&all, HEAD)?.escape_ascii().to_string())

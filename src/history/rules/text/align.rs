@@ -20,7 +20,7 @@ const MAX_SCANNED_LINES: usize = 20_000_000;
 
 /// How to align.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Algorithm {
+pub(crate) enum Algorithm {
     /// As `git merge` does.
     Histogram,
     /// As diff(1) does, with few edits.
@@ -28,13 +28,13 @@ pub enum Algorithm {
 }
 
 /// Numbers the lines of texts, so that equal lines have equal numbers.
-pub fn tokens<const N: usize>(texts: [&[&[u8]]; N]) -> [Vec<Token>; N] {
+pub(super) fn tokens<const N: usize>(texts: [&[&[u8]]; N]) -> [Vec<Token>; N] {
     let mut interner = Interner::new(texts.first().map_or(0, |text| text.len()));
     texts.map(|text| text.iter().map(|line| interner.intern(*line)).collect())
 }
 
 /// Returns the positions of the unchanged lines in `old` and in `new`, in order.
-pub fn common_lines(algorithm: Algorithm, old: &[Token], new: &[Token]) -> Vec<(usize, usize)> {
+pub(super) fn common_lines(algorithm: Algorithm, old: &[Token], new: &[Token]) -> Vec<(usize, usize)> {
     let whole = Region { old: 0..old.len(), new: 0..new.len() };
     let mut old = Text { lines: old, changed: vec![true; old.len()] };
     let mut new = Text { lines: new, changed: vec![true; new.len()] };

@@ -43,7 +43,7 @@ pub fn merge(base: &[u8], ours: &[u8], theirs: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Combines the edits of both sides, and marks those that conflict.
-pub fn merge_with_markers(base: &[u8], ours: &[u8], theirs: &[u8]) -> MarkedText {
+pub(crate) fn merge_with_markers(base: &[u8], ours: &[u8], theirs: &[u8]) -> MarkedText {
     let [base, ours, theirs] = [base, ours, theirs].map(super::lines);
     let [base_tokens, our_tokens, their_tokens] = align::tokens([&base, &ours, &theirs]);
     let sides = Sides { base: base_tokens, ours: our_tokens, theirs: their_tokens };
@@ -62,7 +62,7 @@ pub fn merge_with_markers(base: &[u8], ours: &[u8], theirs: &[u8]) -> MarkedText
 }
 
 /// Returns whether a text has a conflict that [`merge_with_markers`] has marked.
-pub fn has_markers(text: &[u8]) -> bool {
+pub(crate) fn has_markers(text: &[u8]) -> bool {
     let has = |marker| text.split(|byte| *byte == b'\n').any(|line| line.trim_ascii_end() == marker);
     has(OURS_MARKER) && has(THEIRS_MARKER)
 }

@@ -6,8 +6,8 @@ mod merge;
 use std::ops::Range;
 
 use self::align::Algorithm;
-pub use self::merge::merge;
-pub use self::merge::{MarkedText, has_markers, merge_with_markers};
+pub use self::merge::{MarkedText, merge};
+pub(crate) use self::merge::{has_markers, merge_with_markers};
 
 /// Replaces a range of old lines with a range of new ones.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ const NAMES: u64 = 12;
 const PAGE: u64 = 4096;
 
 /// A command generator that tracks the files and directories created so far.
-pub struct Commands {
+pub(crate) struct Commands {
     rng: fastrand::Rng,
     dirs: Vec<Ino>,
     files: Vec<Ino>,
@@ -19,7 +19,7 @@ pub struct Commands {
 }
 
 impl Commands {
-    pub fn new(seed: u64) -> Commands {
+    pub(crate) fn new(seed: u64) -> Commands {
         Commands {
             rng: fastrand::Rng::with_seed(seed),
             dirs: vec![Ino::ROOT],
@@ -30,12 +30,12 @@ impl Commands {
     }
 
     /// Returns a random number below `end`.
-    pub fn below(&mut self, end: u64) -> u64 {
+    pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.rng.u64(..end)
     }
 
     /// Records the inode that a command created.
-    pub fn applied(&mut self, command: &Command, outcome: &Outcome) {
+    pub(crate) fn applied(&mut self, command: &Command, outcome: &Outcome) {
         if let (Command::Create { .. } | Command::CreateUnnamed { .. }, Some((ino, inode))) = (command, outcome.inode) {
             match inode.kind {
                 FileKind::Directory => self.dirs.push(ino),
@@ -46,7 +46,7 @@ impl Commands {
     }
 
     /// Generates the next command.
-    pub fn next(&mut self, zone: &dyn Zone) -> Command {
+    pub(crate) fn next(&mut self, zone: &dyn Zone) -> Command {
         self.now += 1;
         let now = Timestamp { sec: self.now, nsec: 5 };
         let (parent, name, ino) = (self.dir(), self.name(), self.file());

@@ -13,8 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-pub use self::offline::LockedDuringMerge;
-pub use self::offline::OfflineLocks;
+use self::offline::OfflineLocks;
 use self::releases::Releases;
 use self::returning::Returns;
 use super::NexusFs;
@@ -278,7 +277,13 @@ impl NexusFs {
 
     /// Acquires a zone-wide lock. On a conflict, blocks until the lock is granted or `wait` is cancelled. Without
     /// `wait`, a conflict fails with [`Error::Conflict`].
-    pub fn lock(&self, file_id: FileId, handle: u64, request: &LockRequest, wait: Option<&LockTicket>) -> Result<()> {
+    pub(super) fn lock(
+        &self,
+        file_id: FileId,
+        handle: u64,
+        request: &LockRequest,
+        wait: Option<&LockTicket>,
+    ) -> Result<()> {
         let (zone, ino) = self.router.resolve(file_id)?;
         let sessions = sessions(&*zone)?;
         let lock = request.of(sessions.begin()?);
@@ -314,7 +319,7 @@ impl NexusFs {
     }
 
     /// Unlocks a range.
-    pub fn unlock(&self, file_id: FileId, request: &LockRequest) -> Result<()> {
+    pub(super) fn unlock(&self, file_id: FileId, request: &LockRequest) -> Result<()> {
         let sessions = self.held.sessions_of(file_id, (request.owner, request.flock));
         if sessions.is_empty() {
             return Ok(());
@@ -332,17 +337,17 @@ impl NexusFs {
     }
 
     /// Releases a process's fcntl(2) locks on a file, as required when it closes any descriptor of that file.
-    pub fn unlock_closed(&self, file_id: FileId, owner: u64) -> Result<()> {
+    pub(super) fn unlock_closed(&self, file_id: FileId, owner: u64) -> Result<()> {
         self.unlock(file_id, &LockRequest::whole(owner, false))
     }
 
     /// Returns whether processes on this node may hold locks on a file.
-    pub fn has_locks(&self, file_id: FileId) -> bool {
+    pub(super) fn has_locks(&self, file_id: FileId) -> bool {
         self.held.newest(file_id).is_some()
     }
 
     /// Returns the lock that conflicts with a request, for F_GETLK.
-    pub fn test_lock(&self, file_id: FileId, request: &LockRequest) -> Result<Option<LockFound>> {
+    pub(super) fn test_lock(&self, file_id: FileId, request: &LockRequest) -> Result<Option<LockFound>> {
         let (zone, ino) = self.router.resolve(file_id)?;
         let session = sessions(&*zone)?.begin()?;
         zone.try_read_barrier(ReadSet::Anything)?;
@@ -373,7 +378,7 @@ impl NexusFs {
     }
 
     /// Fails if locks taken through a handle have been lost. The handle must then no longer be used.
-    pub fn check_locks(&self, file_id: FileId, handle: u64) -> Result<()> {
+    pub(super) fn check_locks(&self, file_id: FileId, handle: u64) -> Result<()> {
         self.held.returns.await_locks(file_id)?;
         let Some(session) = self.held.session(file_id, handle)? else { return Ok(()) };
         let zone = self.router.zone(file_id.zone())?;

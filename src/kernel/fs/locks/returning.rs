@@ -48,7 +48,7 @@ pub(super) struct State {
 }
 
 impl Returns {
-    pub fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
         let result = change(&mut state);
         self.has_files.store(!state.files.is_empty(), Ordering::Release);
@@ -56,12 +56,12 @@ impl Returns {
         result
     }
 
-    pub fn known(&self, file: FileId) -> Option<Known> {
+    pub(super) fn known(&self, file: FileId) -> Option<Known> {
         self.state.lock().files.get(&file).copied()
     }
 
     /// Waits while a zone's offline changes are being merged.
-    pub fn await_merge(&self, zone: ZoneIndex) -> Result<()> {
+    pub(super) fn await_merge(&self, zone: ZoneIndex) -> Result<()> {
         let mut state = self.state.lock();
         while state.merging.contains(&zone) {
             if interrupt::is_cancelled() {
@@ -73,7 +73,7 @@ impl Returns {
     }
 
     /// Waits until the zone has granted the locks that this node had on a file offline, or they are lost.
-    pub fn await_locks(&self, file: FileId) -> Result<()> {
+    pub(super) fn await_locks(&self, file: FileId) -> Result<()> {
         if !self.has_files.load(Ordering::Acquire) || self.known(file).is_none() {
             return Ok(());
         }

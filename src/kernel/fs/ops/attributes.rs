@@ -74,7 +74,7 @@ impl NexusFs {
     }
 
     /// Returns space and inode counts for the zone that holds `file`, or for its quota.
-    pub fn statfs(&self, file: FileId) -> Result<FsStats> {
+    pub(crate) fn statfs(&self, file: FileId) -> Result<FsStats> {
         let (zone, ino) = self.router.resolve(file)?;
         let (usage, space) = (zone.usage()?, self.content.space()?);
         let numbers_left = Ino::MAX.0.saturating_sub(usage.next_ino.0);

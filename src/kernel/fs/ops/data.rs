@@ -178,7 +178,7 @@ impl NexusFs {
 
     /// Writes at the current end of the file, as O_APPEND requires, even with writers on several nodes. Returns the
     /// number of bytes written. Appends of up to 8 MiB are atomic.
-    pub fn append(&self, file: FileId, handle: u64, data: &[u8], kill_privileges: bool) -> Result<usize> {
+    pub(crate) fn append(&self, file: FileId, handle: u64, data: &[u8], kill_privileges: bool) -> Result<usize> {
         self.writable()?;
         self.check_writer(file, handle)?;
         let (zone, ino) = self.router.resolve(file)?;

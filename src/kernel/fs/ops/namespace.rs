@@ -85,7 +85,7 @@ impl NexusFs {
     }
 
     /// Returns a directory's parent. The root is its own parent.
-    pub fn parent_of(&self, file: FileId) -> Result<FileId> {
+    pub(crate) fn parent_of(&self, file: FileId) -> Result<FileId> {
         let (zone, ino) = self.router.resolve(file)?;
         let inode = existing_inode(&*zone, ino)?;
         if !inode.is_dir() {

@@ -4,7 +4,7 @@ use super::namespace::Creator;
 use crate::command::{AttrChange, Command, NewKind, ReadSet};
 use crate::error::{Error, Result};
 use crate::fs::OpenOptions;
-use crate::fs::{Attr, Caller, NexusFs, directory_inode, existing_inode, outcome_attr};
+use crate::fs::{Attr, Caller, NexusFs, existing_inode, outcome_attr};
 use crate::ids::{FileId, Ino};
 use crate::model::{FileKind, Inode};
 use crate::ports::zone::Zone;
@@ -30,7 +30,7 @@ impl NexusFs {
     }
 
     /// Opens a file for writing by calling `open`. Waits and retries while the zone is paused for sharing a directory.
-    pub fn open_to_write(&self, file: FileId, open: impl Fn() -> Result<u64>) -> Result<u64> {
+    pub(crate) fn open_to_write(&self, file: FileId, open: impl Fn() -> Result<u64>) -> Result<u64> {
         let (zone, ino) = self.router.resolve(file)?;
         if zone.is_read_only() {
             return Err(Error::ReadOnly);
@@ -163,14 +163,14 @@ impl NexusFs {
     }
 
     /// Handles the close of a descriptor: commits the file's buffered writes and reports any that were lost.
-    pub fn flush(&self, file: FileId, handle: u64) -> Result<()> {
+    pub(crate) fn flush(&self, file: FileId, handle: u64) -> Result<()> {
         let zone = self.router.zone(file.zone())?;
         zone.write_behind()
             .map_or(Ok(()), |behind| behind.flush(file.ino(), handle))
             .inspect_err(|_| self.writeback_errors.mark_reported(file))
     }
 
-    /// Commits the file's buffered writes, for fsync. Unlike [`NexusFs::flush`], it reports the loss of the handle's
+    /// Commits the file's buffered writes, for fsync. Unlike `NexusFs::flush`, it reports the loss of the handle's
     /// writes only once.
     pub fn sync_writes(&self, file: FileId, handle: u64) -> Result<()> {
         let zone = self.router.zone(file.zone())?;
@@ -242,21 +242,8 @@ impl NexusFs {
         }
     }
 
-    /// Opens a directory and returns its handle.
-    pub fn opendir(&self, file: FileId) -> Result<u64> {
-        let (zone, ino) = self.router.resolve(file)?;
-        self.revalidate(&*zone, ReadSet::Inode(ino))?;
-        directory_inode(&self.router, &*zone, ino)?;
-        Ok(self.next_handle.fetch_add(1, Ordering::Relaxed))
-    }
-
-    /// Releases a directory handle.
-    pub fn releasedir(&self, _dir: FileId, _handle: u64) -> Result<()> {
-        Ok(())
-    }
-
     /// Makes the directory durable, together with all changes that its zone acknowledged earlier.
-    pub fn fsyncdir(&self, file: FileId, _datasync: bool) -> Result<()> {
+    pub(crate) fn fsyncdir(&self, file: FileId, _datasync: bool) -> Result<()> {
         let zone = self.router.zone(file.zone())?;
         self.sync_through_outages(&*zone, file.ino(), &|| self.back_up_if_required(&*zone, file.ino()))
     }

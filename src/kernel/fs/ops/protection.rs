@@ -20,7 +20,7 @@ impl NexusFs {
     }
 
     /// Sets atime and mtime to the current time: the only change of times that an append-only inode allows.
-    pub fn set_times_to_now(&self, file: FileId) -> Result<Attr> {
+    pub(crate) fn set_times_to_now(&self, file: FileId) -> Result<Attr> {
         self.writable()?;
         let (zone, ino) = self.router.resolve(file)?;
         let now = zone.now();

@@ -11,6 +11,7 @@ use crate::model::Name;
 use crate::model::{Dentry, Inode, Usage, ZoneInfo};
 use crate::ports::metastore::MetaRead;
 use crate::ports::zone::{Zone, ZoneStats};
+use crate::vfs::{FileSystem as _, RequestContext};
 
 /// A fake replicated zone, in which another node's change becomes visible only after a read barrier.
 struct Shared {
@@ -150,7 +151,7 @@ fn strict_reads_are_current_and_relaxed_reads_use_no_barrier() {
     zone.change_remotely(unlink("d"));
     let barriers = zone.barriers(|| {
         assert_eq!(fs.lookup(ROOT, b"d").unwrap_err(), Error::NotFound);
-        fs.opendir(ROOT).unwrap();
+        fs.opendir(&RequestContext::ROOT, ROOT).unwrap();
     });
     assert_eq!(barriers, 0);
 }
@@ -168,7 +169,6 @@ fn a_partitioned_node_reads_locally_unless_strict() {
         fs.lookup(ROOT, b"a").map(drop),
         fs.lookup(ROOT, b"b").map(drop),
         fs.getattr(file_id).map(drop),
-        fs.opendir(ROOT).map(drop),
     ] {
         assert!(matches!(failed, Err(Error::Unavailable(_))), "{failed:?}");
     }

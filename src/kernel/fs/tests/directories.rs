@@ -9,6 +9,7 @@ use super::*;
 use crate::error::Error;
 use crate::fs::DirEntry;
 use crate::model::FileKind;
+use crate::vfs::{FileSystem as _, RequestContext};
 
 /// Returns at most `limit` entries after `cookie`.
 fn page(rig: &Rig, dir: FileId, cookie: u64, limit: usize) -> Vec<DirEntry> {
@@ -89,11 +90,11 @@ fn only_directories_are_listed() {
     let file = rig.file(ROOT, "f");
     let mut none = |_| ControlFlow::Continue(());
     assert_eq!(rig.fs.readdir(file, 0, false, &mut none), Err(Error::NotDirectory));
-    assert_eq!(rig.fs.opendir(file), Err(Error::NotDirectory));
+    assert_eq!(rig.fs.opendir(&RequestContext::ROOT, file), Err(Error::NotDirectory));
     assert_eq!(rig.fs.readdir(FileId(99), 0, false, &mut none), Err(Error::Stale));
-    let handle = rig.fs.opendir(ROOT).unwrap();
+    let handle = rig.fs.opendir(&RequestContext::ROOT, ROOT).unwrap();
     rig.fs.fsyncdir(ROOT, false).unwrap();
-    rig.fs.releasedir(ROOT, handle).unwrap();
+    rig.fs.releasedir(&RequestContext::ROOT, ROOT, handle).unwrap();
 }
 
 /// Entries are created, removed and renamed between the pages of a listing. Every entry that exists throughout is

@@ -10,6 +10,7 @@ use crate::error::Error;
 use crate::fs::{Consistency, InvalidationSink};
 use crate::ids::{Ino, ZoneIndex};
 use crate::model::{self, MountTarget};
+use crate::vfs::{FileSystem as _, RequestContext};
 
 fn mount(parent: Ino, name: &str, replace: bool) -> Command {
     let target = MountTarget { zone: [7; 16], name: "project".into(), addresses: vec!["a:1".into()] };
@@ -39,7 +40,7 @@ fn a_mount_point_hides_its_entries_and_cannot_be_renamed_or_removed() {
     let seen = fs.lookup(FileId::ROOT, b"dir").unwrap();
     assert!(seen.node == dir.node && seen.inode.is_dir());
     assert_eq!(fs.lookup(dir.node, b"file").unwrap_err(), Error::Remote);
-    assert_eq!(fs.opendir(dir.node).unwrap_err(), Error::Remote);
+    assert_eq!(fs.opendir(&RequestContext::ROOT, dir.node).unwrap_err(), Error::Remote);
     let made = fs.mknod(&Caller::ROOT, dir.node, b"new", NewKind::Regular, 0o644);
     assert_eq!(made.unwrap_err(), Error::Remote);
     // A zone that failed to open gives EIO, but only at its own mount point.
@@ -48,7 +49,7 @@ fn a_mount_point_hides_its_entries_and_cannot_be_renamed_or_removed() {
     for closed in [Some([7; 16]), None] {
         fs.router().set_closed(vec![closed]);
         assert!(matches!(fs.lookup(dir.node, b"file").unwrap_err(), Error::Io(_)), "{closed:?}");
-        assert!(matches!(fs.opendir(dir.node).unwrap_err(), Error::Io(_)), "{closed:?}");
+        assert!(matches!(fs.opendir(&RequestContext::ROOT, dir.node).unwrap_err(), Error::Io(_)), "{closed:?}");
     }
     fs.router().set_closed(Vec::new());
     assert_eq!(fs.rmdir(FileId::ROOT, b"dir").unwrap_err(), Error::Busy);

@@ -221,12 +221,12 @@ fn attributes_change_and_statfs_counts() {
 #[test]
 fn a_metastore_alone_is_enough_and_files_persist() {
     let store = Arc::new(TestMetastore::default());
-    let fs = NexusFs::builder(store.clone()).build().unwrap();
+    let fs = NexusFs::with_metastore(store.clone()).unwrap();
     let (made, _) = fs.create(&USER, ROOT, b"f", 0o644, OpenOptions::default()).unwrap();
     assert_eq!(fs.write(made.node, 0, 0, b"x", false), Err(Error::NoStore), "no store for content");
     fs.fsync(made.node, true).unwrap();
     drop(fs);
-    let fs = NexusFs::builder(store).build().unwrap();
+    let fs = NexusFs::with_metastore(store).unwrap();
     assert_eq!(fs.lookup(ROOT, b"f").unwrap().node, made.node);
     let (next, _) = fs.create(&USER, ROOT, b"g", 0o644, OpenOptions::default()).unwrap();
     assert!(next.node.ino() > made.node.ino(), "numbers are not used twice");

@@ -4,11 +4,14 @@ use super::*;
 use crate::command::{AttrChange, RenameMode, XattrMode};
 use crate::error::Error;
 use crate::fs::XattrFlags;
-use crate::protocol::{FileMetadataProtocol, LastLink, MAX_LINKS_FOLLOWED};
+use crate::protocol::{FileMetadataProtocol, LastLink};
 
 fn link(rig: &Rig, parent: FileId, name: &str, target: &str) -> FileId {
     rig.make(parent, name, NewKind::Symlink(target.into())).unwrap().node
 }
+
+/// As in Linux.
+const MAX_LINKS_FOLLOWED: usize = 40;
 
 #[test]
 fn paths_resolve_through_directories_and_symlinks() {

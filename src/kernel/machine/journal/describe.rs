@@ -96,12 +96,12 @@ pub(super) struct Describer<'a> {
 }
 
 impl<'a> Describer<'a> {
-    pub fn new(state: &'a dyn MetaRead, seed: u64, time: Timestamp) -> Describer<'a> {
+    pub(super) fn new(state: &'a dyn MetaRead, seed: u64, time: Timestamp) -> Describer<'a> {
         Describer { state, seed, time, added: BTreeMap::new() }
     }
 
     /// Describes a change of a file. One with several names appears under the first.
-    pub fn of_file(&self, op: &str, ino: Ino, detail: String) -> Result<JournalEntry> {
+    pub(super) fn of_file(&self, op: &str, ino: Ino, detail: String) -> Result<JournalEntry> {
         Ok(JournalEntry { detail, ..self.entry(op, ino, self.path(ino, None)?) })
     }
 
@@ -115,7 +115,7 @@ impl<'a> Describer<'a> {
     }
 
     /// Describes the changes of a patch. A rename appears as the removal and the addition of a name.
-    pub fn patch(mut self, patch: &'a Patch, add: &mut dyn FnMut(JournalEntry) -> Result<()>) -> Result<()> {
+    pub(super) fn patch(mut self, patch: &'a Patch, add: &mut dyn FnMut(JournalEntry) -> Result<()>) -> Result<()> {
         let mut add = |entry| add(JournalEntry { detail: patch.reason.clone(), ..entry });
         for PatchName { parent, name, ino } in &patch.unlink {
             let op = if self.state.inode(*ino)?.is_some_and(|inode| inode.is_dir()) { "rmdir" } else { "unlink" };
@@ -143,7 +143,7 @@ impl<'a> Describer<'a> {
     }
 
     /// Returns the path of a file, or of `name` in it. It is empty if the file cannot be reached from the root.
-    pub fn path(&self, ino: Ino, name: Option<&[u8]>) -> Result<Vec<u8>> {
+    pub(super) fn path(&self, ino: Ino, name: Option<&[u8]>) -> Result<Vec<u8>> {
         let cache = if self.added.is_empty() { self.state.directory_paths() } else { None };
         let path = self.walk(ino, name, cache)?;
         debug_assert!(cache.is_none() || self.walk(ino, name, None).ok().is_none_or(|fresh| fresh == path));

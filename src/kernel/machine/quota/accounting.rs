@@ -142,7 +142,13 @@ pub(super) struct Totals(SmallVec<(Ino, Quota, Amount), 2>);
 
 impl Totals {
     /// Changes the totals of those of `quotas` that still exist and have counted `ino`.
-    pub fn change(&mut self, txn: &Txn<'_>, ino: Ino, quotas: &[Ino], change: impl Fn(Amount) -> Amount) -> Result<()> {
+    pub(super) fn change(
+        &mut self,
+        txn: &Txn<'_>,
+        ino: Ino,
+        quotas: &[Ino],
+        change: impl Fn(Amount) -> Amount,
+    ) -> Result<()> {
         for dir in quotas {
             let at = match self.0.binary_search_by_key(dir, |entry| entry.0) {
                 Ok(at) => at,
@@ -160,7 +166,7 @@ impl Totals {
     }
 
     /// Stores the totals. Only growth is refused, so everything else works above a limit too.
-    pub fn store(self, txn: &mut Txn<'_>) -> Result<()> {
+    pub(super) fn store(self, txn: &mut Txn<'_>) -> Result<()> {
         for (dir, old, total) in self.0.into_iter().filter(|(_, old, total)| old.total != *total) {
             if txn.enforces_quotas && total.minus(old.total).minus(old.room()) != Amount::default() {
                 return Err(Error::QuotaExceeded);

@@ -12,7 +12,7 @@ use crate::ports::metastore::Key;
 pub const MAX_QUOTAS: usize = 10_000;
 
 /// Quotas, each named by its directory.
-pub type QuotaSet = SmallVec<Ino, 2>;
+pub(crate) type QuotaSet = SmallVec<Ino, 2>;
 
 /// A number of bytes and of inodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -33,12 +33,12 @@ impl Amount {
     }
 
     /// The saturating sum.
-    pub fn plus(self, other: Amount) -> Amount {
+    pub(crate) fn plus(self, other: Amount) -> Amount {
         Amount { bytes: self.bytes.saturating_add(other.bytes), inodes: self.inodes.saturating_add(other.inodes) }
     }
 
     /// The saturating difference.
-    pub fn minus(self, other: Amount) -> Amount {
+    pub(crate) fn minus(self, other: Amount) -> Amount {
         Amount { bytes: self.bytes.saturating_sub(other.bytes), inodes: self.inodes.saturating_sub(other.inodes) }
     }
 }
@@ -60,7 +60,7 @@ impl Quota {
     /// Stands for the directory of a branch's quota.
     pub const WHOLE_BRANCH: Ino = Ino(0);
     /// The number after [`QUOTA`] in the keys of these records.
-    pub const KIND: u64 = 0;
+    pub(crate) const KIND: u64 = 0;
 
     /// The key of a directory's quota.
     pub fn key(dir: Ino) -> Key {
@@ -78,7 +78,7 @@ impl Quota {
     }
 
     /// Whether the first count has reached an inode.
-    pub fn has_counted(&self, ino: Ino) -> bool {
+    pub(crate) fn has_counted(&self, ino: Ino) -> bool {
         self.cursor.is_none_or(|cursor| ino < cursor)
     }
 }
@@ -95,7 +95,7 @@ pub struct OrphanCharge {
 
 impl OrphanCharge {
     /// The number after [`QUOTA`] in the keys of these records.
-    pub const KIND: u64 = 1;
+    pub(crate) const KIND: u64 = 1;
 
     /// The key of a file's record.
     pub fn key(ino: Ino) -> Key {
@@ -103,7 +103,7 @@ impl OrphanCharge {
     }
 
     /// What the file counts as.
-    pub fn amount(&self, inode: &Inode) -> Amount {
+    pub(crate) fn amount(&self, inode: &Inode) -> Amount {
         Amount { bytes: inode.allocated.saturating_sub(self.base_bytes), inodes: 0 }
     }
 }

@@ -23,7 +23,8 @@ use crate::query::scan::pages_between;
 
 pub use branch_view::BranchView;
 pub use epochs::visit_values_saved_in;
-pub use pins::{PlacedPins, follow_pins, pinned_blobs, pins_between, pins_in};
+pub(crate) use pins::{PlacedPins, pins_between};
+pub use pins::{follow_pins, pinned_blobs, pins_in};
 pub use retention::{SavedValue, SnapshotScope, unneeded_history_of, visit_saved_values, visit_saved_values_of};
 pub use snapshot_view::SnapshotView;
 
@@ -60,7 +61,7 @@ pub fn all_snapshots(state: &dyn MetaRead) -> Result<Vec<Snapshot>> {
 }
 
 /// Returns at most `limit` of the snapshots that `.snapshots` of a directory shows, starting after `after`.
-pub fn snapshots_of(state: &dyn MetaRead, dir: Ino, after: SnapshotId, limit: usize) -> Result<Vec<SnapshotId>> {
+pub(crate) fn snapshots_of(state: &dyn MetaRead, dir: Ino, after: SnapshotId, limit: usize) -> Result<Vec<SnapshotId>> {
     let start = history_keys::key(SNAPSHOT_HOME, &[dir.0, after.0.saturating_add(1)]);
     let range = (start, history_keys::range(SNAPSHOT_HOME, &[dir.0]).1);
     collect(state, range, limit, |key, _| history_keys::numbers(key).map(|[_, id]| SnapshotId(id)))

@@ -12,10 +12,10 @@ use crate::model::{self, Extent, Pin};
 use crate::ports::metastore::{Located, MetaRead, Table};
 
 /// Pins with the offsets of their addresses, in ascending order.
-pub type PlacedPins = SmallVec<(u64, Pin), 4>;
+pub(crate) type PlacedPins = SmallVec<(u64, Pin), 4>;
 
 /// Returns the pins whose addresses overlap `[start, end)` of a blob, unclipped.
-pub fn pins_between(state: &dyn MetaRead, blob: BlobId, start: u64, end: u64) -> Result<PlacedPins> {
+pub(crate) fn pins_between(state: &dyn MetaRead, blob: BlobId, start: u64, end: u64) -> Result<PlacedPins> {
     let (mut found, mut failed) = (PlacedPins::new(), Ok(()));
     state.scan_back(Table::Sys, &history_keys::pin(blob, 0), &history_keys::pin(blob, end), &mut |key, value| {
         match parse(key, value) {

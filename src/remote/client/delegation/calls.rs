@@ -28,7 +28,7 @@ const MAX_BUSY: Duration = Duration::from_millis(200);
 const FIRST_COOKIE: u64 = 3;
 
 /// The entries of a directory that only the client has open, as they were when it was first read, by their cookies.
-pub type ListedDirectory = Vec<DirEntry>;
+pub(crate) type ListedDirectory = Vec<DirEntry>;
 
 /// A name's cookie depends on nothing else, so that a listing can go on whatever has changed.
 fn listed(name: Bytes, node: FileId, kind: FileKind) -> DirEntry {

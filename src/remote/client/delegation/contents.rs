@@ -11,7 +11,7 @@ const MAX_FILE_BYTES: usize = 8 << 20;
 const MAX_TOTAL_BYTES: usize = 128 << 20;
 
 #[derive(Default)]
-pub struct Contents {
+pub(crate) struct Contents {
     /// Whole files.
     files: HashMap<FileId, Vec<u8>>,
     /// Oldest first. It may have files that have been dropped since.
@@ -20,12 +20,12 @@ pub struct Contents {
 }
 
 impl Contents {
-    pub fn get(&self, file: FileId) -> Option<&[u8]> {
+    pub(super) fn get(&self, file: FileId) -> Option<&[u8]> {
         self.files.get(&file).map(Vec::as_slice)
     }
 
     /// Follows a write to a file that had `old_size` bytes.
-    pub fn write(&mut self, file: FileId, old_size: u64, offset: u64, data: &[u8]) {
+    pub(super) fn write(&mut self, file: FileId, old_size: u64, offset: u64, data: &[u8]) {
         // Only a file that is followed from size 0 is known whole. Writes to other files that are not kept do nothing.
         if old_size == 0 && self.files.get(&file).is_none_or(|content| !content.is_empty()) {
             self.remove(file);
@@ -42,7 +42,7 @@ impl Contents {
     }
 
     /// Follows a change of a file's size.
-    pub fn resize(&mut self, file: FileId, size: u64) {
+    pub(super) fn resize(&mut self, file: FileId, size: u64) {
         match self.files.get_mut(&file) {
             Some(content) if size <= MAX_FILE_BYTES as u64 => {
                 self.total_bytes -= content.capacity();
@@ -62,7 +62,7 @@ impl Contents {
         }
     }
 
-    pub fn remove(&mut self, file: FileId) {
+    pub(super) fn remove(&mut self, file: FileId) {
         self.total_bytes -= self.files.remove(&file).map_or(0, |content| content.capacity());
     }
 }

@@ -41,7 +41,7 @@ use super::endpoint::TOO_OLD;
 use super::state::{Audience, Pending, State};
 use super::writes::{BATCH_DELAY, MAX_IN_FLIGHT_BYTES, cost};
 use crate::wire::{self, Operation, pb};
-pub use calls::ListedDirectory;
+pub(crate) use calls::ListedDirectory;
 use contents::Contents;
 use prefetch::Prefetching;
 use tree::{PrefetchStage, Tree, is_in_branch};
@@ -59,7 +59,6 @@ const FIRST_RESERVED: u32 = 64;
 
 /// The state of a client's delegation.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
-#[non_exhaustive]
 pub struct DelegationStatus {
     /// Whether the client has it now.
     pub is_held: bool,
@@ -128,7 +127,7 @@ struct Batch {
 }
 
 #[derive(Default)]
-pub struct Delegation {
+pub(crate) struct Delegation {
     /// Identifies the client across sessions. It is empty if no delegation is wanted.
     pub client: Bytes,
     terms: Option<Terms>,
@@ -164,43 +163,43 @@ pub struct Delegation {
 }
 
 impl Delegation {
-    pub fn new(client: Bytes) -> Delegation {
+    pub(super) fn new(client: Bytes) -> Delegation {
         // Linux may have answers of the daemon before a restart.
         Delegation { client, cached_until: Some(Instant::now() + LINUX_TTL), ..Delegation::default() }
     }
 
-    pub fn is_wanted(&self) -> bool {
+    pub(super) fn is_wanted(&self) -> bool {
         !self.client.is_empty()
     }
 
     /// Whether the server's replies describe files as they were before changes that have been reported as done.
-    pub fn is_ahead(&self) -> bool {
+    pub(super) fn is_ahead(&self) -> bool {
         self.in_flight_bytes > 0 || self.batch.is_some()
     }
 
     /// Whether the server knows that it has all changes.
-    pub fn is_finished(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         matches!(self.phase, Phase::Idle) && self.asking.is_none()
     }
 
     /// Whether the server has confirmed every change that was reported as done.
-    pub fn is_confirmed(&self) -> bool {
+    pub(super) fn is_confirmed(&self) -> bool {
         !self.has_unconfirmed && self.batch.is_none()
     }
 
     /// Whether the server has not been told yet that it has all predicted changes.
-    pub fn has_reservation(&self) -> bool {
+    pub(super) fn has_reservation(&self) -> bool {
         !matches!(self.phase, Phase::Idle)
     }
 
     /// Has `finish` sent again, because the server does not know that it has all changes.
-    pub fn finish_again(&mut self) {
+    pub(super) fn finish_again(&mut self) {
         if matches!(self.phase, Phase::Idle) {
             self.phase = Phase::Draining;
         }
     }
 
-    pub fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<()> {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
@@ -223,18 +222,18 @@ impl Delegation {
 
 impl State {
     /// Whether calls about a file are answered from the tree.
-    pub fn is_delegated(&self, file: FileId) -> bool {
+    pub(super) fn is_delegated(&self, file: FileId) -> bool {
         self.delegation.terms.is_some() && is_in_branch(file) && self.cache.has_lease()
     }
 
     /// A file's attributes, if the tree has them.
-    pub fn delegated_attr(&self, file: FileId) -> Option<Attr> {
+    pub(super) fn delegated_attr(&self, file: FileId) -> Option<Attr> {
         let node = self.delegation.tree.nodes.get(&file)?;
         self.is_delegated(file).then_some(node.attr)
     }
 
     /// Reads what the client has written or prefetched, if it has kept that.
-    pub fn read_kept(&mut self, file: FileId, offset: u64, out: &mut [u8]) -> Option<usize> {
+    pub(super) fn read_kept(&mut self, file: FileId, offset: u64, out: &mut [u8]) -> Option<usize> {
         self.delegation.note_read(file);
         // The kept content lacks the buffered writes of a dirty file.
         if !self.is_delegated(file) || self.writes.is_dirty(file) {
@@ -247,7 +246,7 @@ impl State {
         Some(length)
     }
 
-    pub fn delegation_status(&self, round_trips: u64) -> Option<DelegationStatus> {
+    pub(super) fn delegation_status(&self, round_trips: u64) -> Option<DelegationStatus> {
         let Delegation { refusal, failure, .. } = &self.delegation;
         self.delegation.is_wanted().then(|| DelegationStatus {
             is_held: self.is_delegated(FileId::ROOT),
@@ -260,7 +259,7 @@ impl State {
     }
 
     /// How long Linux may cache a file, and whether also the absence of names in it.
-    pub fn delegated_ttl(&mut self, file: FileId) -> Option<(Duration, bool)> {
+    pub(super) fn delegated_ttl(&mut self, file: FileId) -> Option<(Duration, bool)> {
         self.delegated_attr(file)?;
         self.delegation.cached_until = Some(Instant::now() + LINUX_TTL);
         Some((LINUX_TTL, self.delegation.tree.listings.contains_key(&file)))
@@ -426,7 +425,7 @@ impl State {
     }
 
     /// Sends all predicted changes, and then tells the server that it has them.
-    pub fn finish_changes(&mut self) {
+    pub(super) fn finish_changes(&mut self) {
         if matches!(self.delegation.phase, Phase::Changing(_)) {
             self.delegation.phase = Phase::Draining;
             self.send_predicted_batch();
@@ -489,7 +488,7 @@ impl State {
     }
 
     /// Does what has become due. Returns when to call it again.
-    pub fn run_delegation_timers(&mut self) -> Option<Instant> {
+    pub(super) fn run_delegation_timers(&mut self) -> Option<Instant> {
         let now = Instant::now();
         let batch_at = |state: &State| state.delegation.batch.as_ref().map(|batch| batch.since + BATCH_DELAY);
         let idle_at = |state: &State| match &state.delegation.phase {

@@ -34,7 +34,7 @@ const MAX_TARGET_BYTES: usize = 4095;
 const CHANGE_BYTES: u64 = 4096;
 
 /// Why a call cannot be answered from the tree at once.
-pub enum Obstacle {
+pub(crate) enum Obstacle {
     /// The tree lacks this file.
     Unknown(FileId),
     /// The tree lacks the entries of this directory.
@@ -47,9 +47,9 @@ pub enum Obstacle {
     Unpredictable,
 }
 
-pub type Local<T> = Result<T, Obstacle>;
+pub(crate) type Local<T> = Result<T, Obstacle>;
 
-pub fn require(is_predictable: bool) -> Local<()> {
+pub(super) fn require(is_predictable: bool) -> Local<()> {
     if is_predictable { Ok(()) } else { Err(Obstacle::Unpredictable) }
 }
 
@@ -200,7 +200,7 @@ impl State {
     }
 
     /// Drops a file that has neither a name nor a handle from the tree.
-    pub fn forget_if_removed(&mut self, file: FileId) {
+    pub(crate) fn forget_if_removed(&mut self, file: FileId) {
         let tree = &mut self.delegation.tree;
         if tree.nodes.get(&file).is_some_and(|node| node.attr.inode.nlink == 0) && !self.handles.is_open(file) {
             tree.remove(file);

@@ -28,7 +28,7 @@ const FIRST_CREDIT: usize = 4 * CREDIT_PER_READ;
 const MAX_SEARCHED: usize = 8192;
 
 #[derive(Default)]
-pub struct Prefetching {
+pub(crate) struct Prefetching {
     credit: usize,
     has_started: bool,
     /// Only one batch is in flight at a time.

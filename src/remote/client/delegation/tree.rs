@@ -30,12 +30,12 @@ const LARGE_DIRECTORY: u64 = 256;
 const SINGLE_LOOKUPS: u32 = 4;
 
 /// Whether a file is in the branch itself, and not in a zone or bucket below it.
-pub fn is_in_branch(file: FileId) -> bool {
+pub(super) fn is_in_branch(file: FileId) -> bool {
     file.zone() == ZoneIndex(0)
 }
 
 #[derive(Clone)]
-pub struct Node {
+pub(crate) struct Node {
     pub attr: Attr,
     pub may_read: bool,
     /// In a directory, this also covers the new names that no rule concerns.
@@ -51,7 +51,7 @@ pub struct Node {
 
 /// How far the prefetching of a file's content has come. It happens at most once.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum PrefetchStage {
+pub(crate) enum PrefetchStage {
     Untried,
     InFlight,
     Unread,
@@ -59,13 +59,13 @@ pub enum PrefetchStage {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Entry {
+pub(crate) struct Entry {
     pub file: FileId,
     pub kind: FileKind,
 }
 
 /// All entries of a directory.
-pub struct Listing {
+pub(crate) struct Listing {
     pub parent: FileId,
     pub entries: HashMap<Bytes, Entry>,
     /// How many of the entries that the server has sent have yet to count as used.
@@ -73,7 +73,7 @@ pub struct Listing {
 }
 
 #[derive(Default)]
-pub struct Tree {
+pub(crate) struct Tree {
     pub nodes: HashMap<FileId, Node>,
     pub listings: HashMap<FileId, Listing>,
     /// The directories that are too large to be listed in one reply.
@@ -90,18 +90,18 @@ pub struct Tree {
 }
 
 impl Tree {
-    pub fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.nodes.len() >= MAX_NODES
     }
 
     /// Whether the server has nothing more to tell about a file. `with_entries` also needs its listing.
-    pub fn knows(&self, file: FileId, with_entries: bool) -> bool {
+    pub(super) fn knows(&self, file: FileId, with_entries: bool) -> bool {
         let is_listed = || self.listings.contains_key(&file) || self.unlistable.contains(&file);
         self.nodes.get(&file).is_some_and(|node| !with_entries || !node.attr.inode.is_dir() || is_listed())
     }
 
     /// Counts that a call has needed some entries of a directory.
-    pub fn note_use(&mut self, dir: FileId, entries: usize) {
+    pub(super) fn note_use(&mut self, dir: FileId, entries: usize) {
         if let Some(listing) = self.listings.get_mut(&dir) {
             let used = entries.min(listing.unused);
             listing.unused -= used;
@@ -110,7 +110,7 @@ impl Tree {
     }
 
     /// Decides whether the server should look up one name, in place of listing a large directory for it.
-    pub fn take_single_lookup(&mut self, dir: FileId) -> bool {
+    pub(super) fn take_single_lookup(&mut self, dir: FileId) -> bool {
         if self.knows(dir, true) || self.nodes.get(&dir).is_none_or(|node| node.attr.inode.size <= LARGE_DIRECTORY) {
             return false;
         }
@@ -120,14 +120,14 @@ impl Tree {
     }
 
     /// Moves a file to the stage `to`, if it is at `from`. Returns whether it was.
-    pub fn advance(&mut self, file: FileId, from: PrefetchStage, to: PrefetchStage) -> bool {
+    pub(super) fn advance(&mut self, file: FileId, from: PrefetchStage, to: PrefetchStage) -> bool {
         let Some(node) = self.nodes.get_mut(&file).filter(|node| node.prefetch == from) else { return false };
         node.prefetch = to;
         true
     }
 
     /// Returns the request for a file, which prefetches the directories that a walk would enter next.
-    pub fn describe(&mut self, file: FileId, with_entries: bool) -> pb::Describe {
+    pub(super) fn describe(&mut self, file: FileId, with_entries: bool) -> pb::Describe {
         if !with_entries || self.listings.contains_key(&file) {
             return pb::Describe { files: vec![file.0], budget: 0 };
         }
@@ -141,7 +141,7 @@ impl Tree {
     }
 
     /// Adds the reply to [`Tree::describe`]. What the tree has already stays, because it may be newer.
-    pub fn add(&mut self, request: &pb::Describe, reply: &pb::Reply) {
+    pub(super) fn add(&mut self, request: &pb::Describe, reply: &pb::Reply) {
         let described: HashMap<u64, &pb::Description> =
             reply.descriptions.iter().filter_map(|description| Some((description.attr?.file, description))).collect();
         let Some(first) = request.files.first().copied().map(FileId) else { return };
@@ -183,37 +183,37 @@ impl Tree {
         }
     }
 
-    pub fn insert(&mut self, node: Node) {
+    pub(super) fn insert(&mut self, node: Node) {
         if node.parent.is_none() || !node.attr.inode.is_dir() && node.attr.inode.nlink > 1 {
             self.loose.insert(node.attr.node);
         }
         self.nodes.insert(node.attr.node, node);
     }
 
-    pub fn remove(&mut self, file: FileId) {
+    pub(super) fn remove(&mut self, file: FileId) {
         self.nodes.remove(&file);
         self.listings.remove(&file);
         self.loose.remove(&file);
         self.single_lookups.remove(&file);
     }
 
-    pub fn entry(&self, dir: FileId, name: &[u8]) -> Option<Entry> {
+    fn entry(&self, dir: FileId, name: &[u8]) -> Option<Entry> {
         self.listings.get(&dir)?.entries.get(name).copied()
     }
 
-    pub fn set_entry(&mut self, dir: FileId, name: &[u8], entry: Entry) {
+    pub(super) fn set_entry(&mut self, dir: FileId, name: &[u8], entry: Entry) {
         if let Some(listing) = self.listings.get_mut(&dir) {
             listing.entries.insert(Bytes::copy_from_slice(name), entry);
         }
     }
 
-    pub fn take_entry(&mut self, dir: FileId, name: &[u8]) -> Option<Entry> {
+    pub(super) fn take_entry(&mut self, dir: FileId, name: &[u8]) -> Option<Entry> {
         self.listings.get_mut(&dir)?.entries.remove(name)
     }
 
     /// Follows a change that the server has made without a prediction. `grants` has the attributes after it. Returns
     /// `false` if the tree cannot tell what has changed, and must be dropped.
-    pub fn follow(&mut self, request: &pb::Request, reply: &pb::Reply, grants: &[pb::Grant]) -> bool {
+    pub(super) fn follow(&mut self, request: &pb::Request, reply: &pb::Reply, grants: &[pb::Grant]) -> bool {
         let file = FileId(request.file);
         let answer = wire::attr_from_wire(reply.attr.as_ref()).ok().filter(|_| reply.error.is_none());
         let entry = answer.map(|attr| Entry { file: attr.node, kind: attr.inode.kind });

@@ -17,14 +17,14 @@ const MAX_LINKS: usize = 40;
 
 /// The volume's files. Paths start at its root, unless they come from a file's content.
 #[derive(Clone, Copy)]
-pub struct Files<'a> {
+pub(crate) struct Files<'a> {
     pub tree: &'a Tree,
     pub mounts: &'a MountMap,
 }
 
 /// Where a path leads.
 #[derive(Default)]
-pub struct Resolved {
+pub(crate) struct Resolved {
     /// The path without links, or `None` if it leaves the volume.
     pub path: Option<PathBuf>,
     /// What is there, if anything.
@@ -35,12 +35,12 @@ pub struct Resolved {
 
 impl Files<'_> {
     /// Looks up a path without following links.
-    pub fn find(&self, path: &Path) -> Result<Option<Attr>> {
+    pub(super) fn find(&self, path: &Path) -> Result<Option<Attr>> {
         unless_absent(self.tree.resolve(path))
     }
 
     /// Returns a page of a directory's entries. One that has been removed has none.
-    pub fn entries(&self, dir: FileId, after: u64, limit: usize) -> Result<Vec<(u64, Dentry)>> {
+    pub(super) fn entries(&self, dir: FileId, after: u64, limit: usize) -> Result<Vec<(u64, Dentry)>> {
         let entries = match self.tree.tracking(dir) {
             Some(tracked) => tracked.entries(dir, limit),
             None => self.tree.fs().local_entries(dir, after, limit),
@@ -49,12 +49,12 @@ impl Files<'_> {
     }
 
     /// Follows the links of a path.
-    pub fn resolve(&self, path: &Path) -> Result<Resolved> {
+    pub(super) fn resolve(&self, path: &Path) -> Result<Resolved> {
         self.resolve_from(Path::new("/"), path.strip_prefix("/").unwrap_or(path))
     }
 
     /// Follows a path that a file holds: a relative one from `dir`, and an absolute one through the mount points.
-    pub fn resolve_from(&self, dir: &Path, named: &Path) -> Result<Resolved> {
+    pub(super) fn resolve_from(&self, dir: &Path, named: &Path) -> Result<Resolved> {
         let mut links = Vec::new();
         let mut at = dir.to_owned();
         // The names to follow, last first.
@@ -114,7 +114,7 @@ impl Files<'_> {
     }
 
     /// Returns the content of a regular file. Fails if that is longer than `max_bytes`.
-    pub fn read(&self, found: &Resolved, max_bytes: u64) -> Result<Option<Vec<u8>>> {
+    pub(super) fn read(&self, found: &Resolved, max_bytes: u64) -> Result<Option<Vec<u8>>> {
         let Some((path, Attr { node, inode })) = found.path.as_ref().zip(found.file) else { return Ok(None) };
         if inode.kind != FileKind::Regular {
             return Ok(None);

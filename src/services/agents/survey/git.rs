@@ -32,7 +32,7 @@ const MAX_PATH_BYTES: usize = 4096;
 
 /// The rules, and the warnings about what they cannot cover.
 #[derive(Default)]
-pub struct Protected {
+pub(crate) struct Protected {
     pub rules: Vec<Rule>,
     pub notes: Vec<Note>,
 }
@@ -48,7 +48,7 @@ struct Protector<'a> {
 }
 
 /// Protects what these working trees and bare repositories name.
-pub fn protect(files: Files<'_>, repositories: &BTreeSet<PathBuf>, role: RuleRole) -> Result<Protected> {
+pub(super) fn protect(files: Files<'_>, repositories: &BTreeSet<PathBuf>, role: RuleRole) -> Result<Protected> {
     let mut paths = BTreeSet::new();
     let mut protected = Protected::default();
     for top in repositories {
@@ -113,7 +113,7 @@ fn other_worktrees(files: Files<'_>, top: &Path) -> Result<Vec<Rule>> {
 }
 
 /// Returns the git directory of a working tree or bare repository.
-pub fn git_directory(files: Files<'_>, top: &Path) -> Result<Resolved> {
+pub(super) fn git_directory(files: Files<'_>, top: &Path) -> Result<Resolved> {
     let dot_git = top.join(".git");
     if files.find(&dot_git)?.is_none() {
         return files.resolve(top);

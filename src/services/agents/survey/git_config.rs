@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use nexus_git_syntax::{ItemKind, config_items};
 
 /// Git's limit for nested includes.
-pub const MAX_INCLUDE_DEPTH: usize = 10;
+pub(super) const MAX_INCLUDE_DEPTH: usize = 10;
 /// The keys, in any section, whose value is a command line.
 pub const COMMAND_KEYS: [&str; 15] = [
     "askpass",

@@ -42,7 +42,7 @@ const MAX_DERIVED: usize = 512;
 const MAX_MATCHES: usize = 256;
 
 /// What the files say about one scope.
-pub struct Survey<'a> {
+pub(crate) struct Survey<'a> {
     limits: &'a Limits,
     rules: Rules,
     files: Files<'a>,
@@ -85,7 +85,7 @@ struct Visit {
 
 impl<'a> Survey<'a> {
     /// Walks the scope. It sees all files, whoever asks: derived rules only take rights away.
-    pub fn new(limits: &'a Limits, caller: &'a Viewpoint, mounts: &'a MountMap) -> Result<Survey<'a>> {
+    pub(crate) fn new(limits: &'a Limits, caller: &'a Viewpoint, mounts: &'a MountMap) -> Result<Survey<'a>> {
         let tree = caller.tree();
         let mut scope = BTreeMap::new();
         for anchor in &limits.anchors {
@@ -119,13 +119,13 @@ impl<'a> Survey<'a> {
     }
 
     /// The rules to add to the scope's own.
-    pub fn into_rules(self) -> Result<Vec<Rule>> {
+    pub(crate) fn into_rules(self) -> Result<Vec<Rule>> {
         Rules::compile(&self.derived)?;
         Ok(self.derived)
     }
 
     /// The warnings, which name only files that `caller` may read.
-    pub fn warnings(&self, caller: &Viewpoint, host: &dyn Host, on_branch: bool) -> Result<Vec<String>> {
+    pub(crate) fn warnings(&self, caller: &Viewpoint, host: &dyn Host, on_branch: bool) -> Result<Vec<String>> {
         warnings::collect(self, caller, host, on_branch)
     }
 

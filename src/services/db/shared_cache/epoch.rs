@@ -23,19 +23,19 @@ pub(super) struct Epoch {
     pub secret: Vec<u8>,
 }
 
-pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     let columns = [text("id"), number("revision"), text("incarnation"), number("created"), bytes("secret")];
     sql.define(table(TABLE, columns, &["id"]).if_not_exists())
 }
 
 /// Ends the epoch, in a transaction that changes cached records without raising the revision.
-pub fn end(sql: &mut Sql<'_>) -> Result<()> {
+pub(crate) fn end(sql: &mut Sql<'_>) -> Result<()> {
     sql.delete(TABLE, column("id").eq(ROW)).map(drop)
 }
 
 impl Epoch {
     /// Returns the epoch, and begins one if the last has ended. `None` if rights have never changed, or change meanwhile.
-    pub fn current(db: &Db) -> Result<Option<Epoch>> {
+    pub(super) fn current(db: &Db) -> Result<Option<Epoch>> {
         if let Some(epoch) = Epoch::read(&mut db.read()?)? {
             return Ok(Some(epoch));
         }
@@ -46,7 +46,7 @@ impl Epoch {
     }
 
     /// Returns the stored epoch, unless it has ended. One statement reads it together with the revision.
-    pub fn read(sql: &mut Sql<'_>) -> Result<Option<Epoch>> {
+    pub(super) fn read(sql: &mut Sql<'_>) -> Result<Option<Epoch>> {
         let now_sec = sql.clock().now_sec();
         let mut query = Stamp::query(sql);
         query.from(TABLE).columns(["revision", "incarnation", "created", "secret"]);

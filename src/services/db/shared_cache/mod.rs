@@ -8,7 +8,7 @@
 //! A revocation makes revision 8 and thereby another key. Nothing is deleted: the old entry has a name that nobody asks for,
 //! and does not decrypt under a new one. Restoring the database to revision 7 makes yet another key.
 
-pub mod epoch;
+pub(crate) mod epoch;
 mod seal;
 mod store;
 
@@ -34,7 +34,7 @@ const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// What an entry is about.
 #[derive(Serialize)]
-pub enum Key<'a> {
+pub(crate) enum Key<'a> {
     /// Whom an API token stands for.
     Login { token: &'a str },
     /// The tuples that lead to a user, and thus the objects at which the user's rights begin.
@@ -46,7 +46,7 @@ pub enum Key<'a> {
 }
 
 /// Shares what one node has read from the record store with the others.
-pub struct SharedCache {
+pub(crate) struct SharedCache {
     db: Arc<Db>,
     /// `None` unless both stores are servers.
     store: Option<BoundedStore>,
@@ -56,7 +56,7 @@ pub struct SharedCache {
 }
 
 /// The place of one entry in the current epoch.
-pub struct Slot<'a> {
+pub(crate) struct Slot<'a> {
     cache: &'a SharedCache,
     store: &'a BoundedStore,
     epoch: Epoch,
@@ -64,13 +64,13 @@ pub struct Slot<'a> {
 }
 
 impl SharedCache {
-    pub fn new(host: &dyn Host, db: Arc<Db>) -> SharedCache {
+    pub(crate) fn new(host: &dyn Host, db: Arc<Db>) -> SharedCache {
         let store = host.shares_cache().then(|| BoundedStore::new(host.cache()));
         SharedCache { db, store, hits: 0.into(), misses: 0.into(), rejected: 0.into() }
     }
 
     /// Returns `None` if the cache cannot be used now. The value for a slot must be read after this call.
-    pub fn slot(&self, key: &Key<'_>) -> Option<Slot<'_>> {
+    pub(crate) fn slot(&self, key: &Key<'_>) -> Option<Slot<'_>> {
         let store = self.store.as_ref()?;
         if store.is_backing_off() {
             return None;
@@ -87,7 +87,7 @@ impl SharedCache {
         }
     }
 
-    pub fn metrics(&self) -> [Metric; 3] {
+    pub(crate) fn metrics(&self) -> [Metric; 3] {
         let counter = |name, help, count: &AtomicU64| Metric {
             name,
             help,
@@ -104,7 +104,7 @@ impl SharedCache {
 
 impl Slot<'_> {
     /// Returns the entry, if it is authentic and has not expired.
-    pub fn get<T: DeserializeOwned>(&self) -> Option<T> {
+    pub(crate) fn get<T: DeserializeOwned>(&self) -> Option<T> {
         let found = self.fetch().and_then(|value| serde_json::from_slice(&value).ok());
         let count = if found.is_some() { &self.cache.hits } else { &self.cache.misses };
         count.fetch_add(1, Ordering::Relaxed);
@@ -130,7 +130,7 @@ impl Slot<'_> {
     }
 
     /// Stores a value, which no node will use at or after `expires_sec`.
-    pub fn put(self, value: &impl Serialize, expires_sec: Option<i64>) {
+    pub(crate) fn put(self, value: &impl Serialize, expires_sec: Option<i64>) {
         let Ok(value) = serde_json::to_vec(value) else { return };
         if value.len() > MAX_VALUE_BYTES || self.store.is_backing_off() {
             return;

@@ -14,14 +14,14 @@ use crate::util::hex;
 /// Releases share no entries, so each may change what they mean.
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-pub struct Seal {
+pub(crate) struct Seal {
     name: String,
     cipher: LessSafeKey,
 }
 
 /// Why an entry is not used.
 #[derive(PartialEq, Eq, Debug)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     NotAuthentic,
     Expired,
 }
@@ -39,18 +39,18 @@ impl Seal {
     }
 
     /// The entry's key in the cache store.
-    pub fn name(&self) -> &str {
+    pub(super) fn name(&self) -> &str {
         &self.name
     }
 
-    pub fn close(&self, value: &[u8], expires_sec: i64) -> Option<Vec<u8>> {
+    pub(super) fn close(&self, value: &[u8], expires_sec: i64) -> Option<Vec<u8>> {
         let nonce: [u8; NONCE_LEN] = ring::rand::generate(&SystemRandom::new()).ok()?.expose();
         let mut body = [expires_sec.to_be_bytes().as_slice(), value].concat();
         self.cipher.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut body).ok()?;
         Some([nonce.as_slice(), &body].concat())
     }
 
-    pub fn open(&self, sealed: &[u8], now_sec: i64) -> Result<Vec<u8>, Refusal> {
+    pub(super) fn open(&self, sealed: &[u8], now_sec: i64) -> Result<Vec<u8>, Refusal> {
         let (nonce, body) = sealed.split_first_chunk().ok_or(Refusal::NotAuthentic)?;
         let mut body = body.to_vec();
         let plain = self.cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), &mut body);

@@ -18,7 +18,7 @@ const MAX_IN_FLIGHT: usize = 6;
 /// A failure is logged only if there was none for this long.
 const QUIET_INTERVAL: Duration = Duration::from_secs(60);
 
-pub struct BoundedStore {
+pub(crate) struct BoundedStore {
     store: Arc<dyn CacheStore>,
     /// Each call in flight holds a clone.
     in_flight: Arc<()>,
@@ -26,15 +26,15 @@ pub struct BoundedStore {
 }
 
 impl BoundedStore {
-    pub fn new(store: Arc<dyn CacheStore>) -> BoundedStore {
+    pub(super) fn new(store: Arc<dyn CacheStore>) -> BoundedStore {
         BoundedStore { store, in_flight: Arc::default(), failed_at: Mutex::default() }
     }
 
-    pub fn is_backing_off(&self) -> bool {
+    pub(super) fn is_backing_off(&self) -> bool {
         self.failed_at.lock().is_some_and(|at| at.elapsed() < BACKOFF)
     }
 
-    pub fn back_off(&self, why: &dyn Display) {
+    pub(super) fn back_off(&self, why: &dyn Display) {
         let previous = self.failed_at.lock().replace(Instant::now());
         if previous.is_none_or(|at| at.elapsed() >= QUIET_INTERVAL) {
             tracing::warn!("bypassing the shared cache of rights and logins: {why}");
@@ -42,7 +42,7 @@ impl BoundedStore {
     }
 
     /// Returns `None` if the call fails or is late.
-    pub fn call<T: Send + 'static>(
+    pub(super) fn call<T: Send + 'static>(
         &self,
         call: impl FnOnce(&dyn CacheStore) -> nexus_kernel::Result<T> + Send + 'static,
     ) -> Option<T> {

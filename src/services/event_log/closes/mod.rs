@@ -25,19 +25,19 @@ use unclosed::Unclosed;
 use unreported::Unreported;
 
 /// The operation of the events.
-pub const CLOSE: &str = "close";
+pub(crate) const CLOSE: &str = "close";
 /// The detail of the event of a file that was not written, but has got a new name by a rename or link.
-pub const RENAMED: &str = "renamed";
+const RENAMED: &str = "renamed";
 /// How long a node relies on there being no subscriber. It bounds the delay of a subscription on other nodes.
-pub const LEASE: Duration = Duration::from_millis(500);
+pub(crate) const LEASE: Duration = Duration::from_millis(500);
 const SUBSCRIBER: &str = "closes:";
 
 /// Has closes recorded. Inside [`Revision::change`](crate::db::Revision::change), it takes effect on this node at once.
-pub fn subscribe(sql: &mut Sql<'_>, name: &str) -> Result<()> {
+pub(crate) fn subscribe(sql: &mut Sql<'_>, name: &str) -> Result<()> {
     sql.set_counter(&format!("{SUBSCRIBER}{name}"), 1)
 }
 
-pub fn unsubscribe(sql: &mut Sql<'_>, name: &str) -> Result<()> {
+pub(crate) fn unsubscribe(sql: &mut Sql<'_>, name: &str) -> Result<()> {
     sql.delete("counters", column("name").eq(format!("{SUBSCRIBER}{name}"))).map(drop)
 }
 
@@ -63,7 +63,7 @@ pub trait WriterProbe: Send + Sync {
 }
 
 /// The part of [`AuditLog`] that records closes.
-pub struct Closes {
+pub(crate) struct Closes {
     unclosed: Arc<Unclosed>,
     probe: RwLock<Option<Arc<dyn WriterProbe>>>,
     pub(super) urgent: RwLock<Vec<PathMatcher>>,
@@ -83,7 +83,7 @@ impl Closes {
         }
     }
 
-    pub fn set_probe(&self, probe: Arc<dyn WriterProbe>) {
+    pub(crate) fn set_probe(&self, probe: Arc<dyn WriterProbe>) {
         *self.probe.write() = Some(probe);
     }
 

@@ -28,7 +28,7 @@ const QUIET_TIME: Duration = Duration::from_secs(5);
 /// How long a zone is left alone after an error, because waiting for its quorum delays the others.
 const ERROR_BACKOFF: Duration = Duration::from_secs(3);
 
-pub struct Recorder {
+pub(crate) struct Recorder {
     log: Arc<AuditLog>,
     unclosed: Arc<Unclosed>,
     /// The marks of an earlier run, or of a failed attempt, whose closes may be in the journal already.
@@ -37,7 +37,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    pub fn recover(log: Arc<AuditLog>) -> nexus_kernel::Result<Recorder> {
+    pub(super) fn recover(log: Arc<AuditLog>) -> nexus_kernel::Result<Recorder> {
         let (unclosed, mut inherited) = (log.closes.unclosed.clone(), HashMap::<_, Vec<_>>::new());
         unclosed.set_stopped(false);
         for (key, mark) in unclosed.marks()? {
@@ -48,7 +48,7 @@ impl Recorder {
         Ok(recorder)
     }
 
-    pub fn run(mut self, stop: &Stop) {
+    pub(super) fn run(mut self, stop: &Stop) {
         while let Some(due) = self.unclosed.take_due() {
             let waiting: Vec<_> = self.inherited.keys().filter_map(|id| self.log.tree.zone_index(id)).collect();
             waiting.into_iter().for_each(|index| self.in_zone(index, |this, zone| this.adopt(index, zone)));

@@ -34,14 +34,14 @@ const OPEN_DELAY: Duration = Duration::from_secs(1);
 
 /// What survives a crash.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mark {
+pub(crate) struct Mark {
     pub author: Option<Author>,
     /// Otherwise the file has only got a new name.
     pub is_written: bool,
 }
 
 #[derive(Clone)]
-pub struct File {
+pub(crate) struct File {
     pub id: FileId,
     pub key: FileKey,
     pub mark: Mark,
@@ -68,7 +68,7 @@ struct State {
     is_stopped: bool,
 }
 
-pub struct Unclosed {
+pub(crate) struct Unclosed {
     host: Arc<dyn Host>,
     tree: Tree,
     bus: Arc<EventBus>,
@@ -77,25 +77,25 @@ pub struct Unclosed {
 }
 
 impl Unclosed {
-    pub fn new(host: Arc<dyn Host>, bus: Arc<EventBus>) -> Unclosed {
+    pub(super) fn new(host: Arc<dyn Host>, bus: Arc<EventBus>) -> Unclosed {
         Unclosed { tree: Tree::new(host.clone()), host, bus, state: Mutex::default(), became_due: Condvar::new() }
     }
 
-    pub fn count(&self) -> u64 {
+    pub(super) fn count(&self) -> u64 {
         self.state.lock().files.len() as u64
     }
 
-    pub fn has(&self, file: FileId) -> bool {
+    pub(super) fn has(&self, file: FileId) -> bool {
         self.state.lock().files.contains_key(&file)
     }
 
-    pub fn set_stopped(&self, is_stopped: bool) {
+    pub(super) fn set_stopped(&self, is_stopped: bool) {
         *self.state.lock() = State { is_stopped, ..State::default() };
         self.became_due.notify_all();
     }
 
     /// Returns the marks that an earlier run has left.
-    pub fn marks(&self) -> nexus_kernel::Result<Vec<(FileKey, Mark)>> {
+    pub(super) fn marks(&self) -> nexus_kernel::Result<Vec<(FileKey, Mark)>> {
         let (root, mut found) = (self.host.fs().router().zone(ZoneIndex(0))?, Vec::new());
         pages_between(&*root, Table::Sys, MARKS.0.into(), MARKS.1.as_bytes(), &mut |key, value| {
             let key = std::str::from_utf8(key).ok().and_then(|key| FileKey::parse(key.strip_prefix(MARKS.0)?));
@@ -106,7 +106,7 @@ impl Unclosed {
     }
 
     /// Takes over a mark of an earlier run, or deletes it if there is no `file` to record.
-    pub fn adopt(&self, key: FileKey, mark: Mark, file: Option<FileId>) {
+    pub(super) fn adopt(&self, key: FileKey, mark: Mark, file: Option<FileId>) {
         let (mut state, now) = (self.state.lock(), Instant::now());
         match file {
             Some(id) => {
@@ -118,7 +118,7 @@ impl Unclosed {
     }
 
     /// Returns whether there are subscribers, and forgets all files if not. While `ask` fails, the last answer holds.
-    pub fn is_wanted(&self, ask: impl FnOnce() -> Option<bool>) -> Option<bool> {
+    pub(super) fn is_wanted(&self, ask: impl FnOnce() -> Option<bool>) -> Option<bool> {
         let mut state = self.state.lock();
         if self.fresh_answer(&state).is_none() {
             let (asked, signals) = (Instant::now(), self.bus.count(Topic::Rights));
@@ -140,7 +140,7 @@ impl Unclosed {
     }
 
     /// Waits a while for files to check, and returns them in the order of their last change. Returns `None` once stopped.
-    pub fn take_due(&self) -> Option<Vec<File>> {
+    pub(super) fn take_due(&self) -> Option<Vec<File>> {
         let mut state = self.state.lock();
         let until = state.files.values().map(|file| file.due).fold(Instant::now() + MAX_INTERVAL, Instant::min);
         state.wakes_at = Some(until);
@@ -158,12 +158,12 @@ impl Unclosed {
         (!state.is_stopped).then_some(due)
     }
 
-    pub fn take_overflowed(&self) -> Vec<ZoneIndex> {
+    pub(super) fn take_overflowed(&self) -> Vec<ZoneIndex> {
         std::mem::take(&mut self.state.lock().overflowed)
     }
 
     /// Announces that a file's close is about to be recorded under a name. Returns `false` if it has changed again.
-    pub fn claim(&self, file: &File, link: Link) -> bool {
+    pub(super) fn claim(&self, file: &File, link: Link) -> bool {
         let mut state = self.state.lock();
         let is_unchanged = state.is_unchanged(file);
         if is_unchanged {
@@ -173,7 +173,7 @@ impl Unclosed {
     }
 
     /// Forgets a file, unless it has changed again.
-    pub fn remove(&self, file: &File) {
+    pub(super) fn remove(&self, file: &File) {
         let mut state = self.state.lock();
         if state.is_unchanged(file) {
             state.files.remove(&file.id);
@@ -182,7 +182,7 @@ impl Unclosed {
     }
 
     /// Forgets a file but keeps its mark, for [`Unclosed::adopt`]. Returns `false` if it has changed again.
-    pub fn set_aside(&self, file: &File) -> bool {
+    pub(super) fn set_aside(&self, file: &File) -> bool {
         let mut state = self.state.lock();
         state.is_unchanged(file) && state.files.remove(&file.id).is_some()
     }

@@ -66,10 +66,10 @@ struct Position {
 
 /// The position in each replicated zone, by its id.
 #[derive(Default)]
-pub struct Unreported(Mutex<HashMap<[u8; 16], Position>>);
+pub(crate) struct Unreported(Mutex<HashMap<[u8; 16], Position>>);
 
 impl Unreported {
-    pub fn run(&self, log: &AuditLog, stop: &Stop) {
+    pub(super) fn run(&self, log: &AuditLog, stop: &Stop) {
         while stop.sleep(TICK) {
             for (index, zone) in followed_zones(log).filter(|_| !stop.is_due()) {
                 if let Err(error) = self.follow(log, &*zone).and_then(|()| self.record_due(log, index, &*zone)) {
@@ -80,7 +80,7 @@ impl Unreported {
     }
 
     /// Reads all journals to their end, so that a first subscriber does not get the closes of earlier writes.
-    pub fn catch_up(&self, log: &AuditLog) {
+    pub(crate) fn catch_up(&self, log: &AuditLog) {
         for (_, zone) in followed_zones(log) {
             if let Err(error) = self.follow(log, &*zone) {
                 tracing::debug!("cannot follow the journal of a zone: {error}");
@@ -90,7 +90,7 @@ impl Unreported {
 
     fn follow(&self, log: &AuditLog, zone: &dyn Zone) -> Result<()> {
         let (root, id) = (log.tree.zone(ZoneIndex(0))?, zone.info().id);
-        let key = format!("closes/{}", hex(&id));
+        let key = format!("closes/{}", hex(id));
         let mut positions = self.0.lock();
         let journal = read(zone, journal_state)?;
         if let std::collections::hash_map::Entry::Vacant(vacant) = positions.entry(id) {

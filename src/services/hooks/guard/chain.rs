@@ -28,7 +28,7 @@ const MAX_DEPTH: usize = 3;
 const MAX_MOVED_FILES: usize = 10_000;
 const MAX_MOVED_CALLS: usize = 100;
 
-pub struct Chain<'a> {
+pub(crate) struct Chain<'a> {
     pub hooks: &'a Hooks,
     pub table: &'a Table,
     pub actor: Actor<'a>,
@@ -38,7 +38,7 @@ pub struct Chain<'a> {
 }
 
 /// Who does an operation, and where.
-pub struct Actor<'a> {
+pub(crate) struct Actor<'a> {
     pub principal: &'a str,
     /// `None` for the volume's owner.
     pub author: Option<&'a nexus_kernel::model::Author>,
@@ -49,12 +49,12 @@ pub struct Actor<'a> {
 }
 
 impl Chain<'_> {
-    pub fn event(&self, phase: Phase, op: &str, path: &Path) -> HookEvent {
+    pub(super) fn event(&self, phase: Phase, op: &str, path: &Path) -> HookEvent {
         HookEvent::new(phase, op, self.actor.principal, path)
     }
 
     /// Runs the guards that the events concern, highest priority first. A veto is an [`Error::Denied`].
-    pub fn judge(&self, events: Vec<HookEvent>) -> Result<()> {
+    pub(super) fn judge(&self, events: Vec<HookEvent>) -> Result<()> {
         self.judge_among(events, &|_| true)
     }
 
@@ -108,7 +108,14 @@ impl Chain<'_> {
     }
 
     /// Judges the move of each file below a directory. If there are too many, EXDEV makes programs move them one by one.
-    pub fn judge_contents(&self, fs: &dyn FileSystem, op: &str, dir: FileId, old: &Path, new: &Path) -> Result<()> {
+    pub(super) fn judge_contents(
+        &self,
+        fs: &dyn FileSystem,
+        op: &str,
+        dir: FileId,
+        old: &Path,
+        new: &Path,
+    ) -> Result<()> {
         let is_near = |entry: &Entry, old: &Path, new: &Path| {
             entry.matcher.may_match_below(old) || entry.matcher.may_match_below(new)
         };
@@ -155,7 +162,7 @@ impl Chain<'_> {
     }
 
     /// Adds an event to the audit log, or failing that, a line to the daemon's log.
-    pub fn record(&self, op: &str, path: &Path, detail: &str) {
+    pub(super) fn record(&self, op: &str, path: &Path, detail: &str) {
         let parts = &self.hooks.parts;
         let note = || {
             let sites = parts.tree.zone_sites()?.into_values();
@@ -174,7 +181,7 @@ impl Chain<'_> {
 }
 
 /// Looks up a name without keeping a reference.
-pub fn find(fs: &dyn FileSystem, dir: FileId, name: &[u8]) -> Result<Option<Attr>> {
+pub(super) fn find(fs: &dyn FileSystem, dir: FileId, name: &[u8]) -> Result<Option<Attr>> {
     let attr = match fs.lookup(&RequestContext::ROOT, dir, name) {
         Err(KernelError::NotFound) => return Ok(None),
         found => found?,

@@ -28,7 +28,7 @@ struct NewFile {
     mode: u32,
 }
 
-pub struct GuardLayer {
+pub(crate) struct GuardLayer {
     /// Weak, so that a file system that outlives its volume does not keep that open.
     pub hooks: Weak<Hooks>,
     /// `None` for the volume's owner.

@@ -14,13 +14,14 @@ use nexus_kernel::vfs::Layer;
 use super::Hooks;
 use crate::namespaces::{ViewExtension, ViewSession, Viewpoint};
 
-pub use events::describe;
-pub use layer::GuardLayer;
-pub use restore::{Restored, check_restore};
+pub(crate) use events::describe;
+pub(crate) use layer::GuardLayer;
+pub use restore::Restored;
+pub(crate) use restore::check_restore;
 
 /// What the layers of a volume share.
 #[derive(Default)]
-pub struct Shared {
+pub(crate) struct Shared {
     slots: slots::Slots,
     /// Caches the paths of directories for the volume's owner.
     whole_tree: OnceLock<Arc<Viewpoint>>,

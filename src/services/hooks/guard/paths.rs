@@ -12,7 +12,7 @@ use crate::namespaces::{ViewSession, Viewpoint};
 use crate::principal::Principal;
 
 /// Returns all paths of a file from the volume's root. In a branch, they are those that a merge would give it.
-pub fn of(hooks: &Hooks, session: Option<&ViewSession>, file: FileId) -> Result<Vec<PathBuf>> {
+pub(super) fn of(hooks: &Hooks, session: Option<&ViewSession>, file: FileId) -> Result<Vec<PathBuf>> {
     let Some(session) = session else { return of_owner(hooks, file) };
     let paths = session.viewpoint()?.paths(file)?;
     // A view opens a file that has just lost its last name.

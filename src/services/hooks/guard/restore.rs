@@ -24,7 +24,7 @@ pub struct Restored {
     pub files: Vec<(Option<PathBuf>, Option<PathBuf>, FileKind)>,
 }
 
-pub fn check_restore(hooks: &Hooks, principal: &str, plan: &dyn Fn() -> Result<Restored>) -> Result<()> {
+pub(crate) fn check_restore(hooks: &Hooks, principal: &str, plan: &dyn Fn() -> Result<Restored>) -> Result<()> {
     if !hooks.may_exist() {
         return Ok(());
     }

@@ -13,7 +13,7 @@ const POLL: Duration = Duration::from_millis(100);
 
 /// Each hook has slots of its own, so one that hangs delays only the operations on its files.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub struct Pool {
+pub(crate) struct Pool {
     pub hook: i64,
     pub adder: String,
     /// How many hooks the caller itself runs for, so that a command never waits for a slot that its own caller holds.
@@ -21,7 +21,7 @@ pub struct Pool {
 }
 
 #[derive(Default)]
-pub struct Slots {
+pub(crate) struct Slots {
     pools: Mutex<HashMap<Pool, Usage>>,
     freed: Condvar,
 }
@@ -34,7 +34,7 @@ struct Usage {
 
 impl Slots {
     /// Runs `work` once the pool has room. Returns `None` if too many are waiting, or if the wait ends first.
-    pub fn run<T>(
+    pub(super) fn run<T>(
         &self,
         pool: &Pool,
         timeout: Duration,

@@ -25,8 +25,8 @@ use crate::registry::Metric;
 use crate::tree::FileKey;
 use crate::util::{Stop, Worker};
 
-pub use queue::{create_tables, last_drop_sec};
-pub use select::merge_detail;
+pub(crate) use queue::{create_tables, last_drop_sec};
+pub(crate) use select::merge_detail;
 
 /// The most events that wait for one observer.
 const MAX_BACKLOG: u64 = 100_000;
@@ -46,7 +46,7 @@ const PHASES: [Phase; 7] = [
 ];
 
 #[derive(Default)]
-pub struct Counts {
+pub(crate) struct Counts {
     delivered: AtomicU64,
     failed: AtomicU64,
     dropped: AtomicU64,
@@ -62,7 +62,7 @@ struct Progress<'a> {
 }
 
 /// The observers whose zones this node shows.
-pub fn all(table: &Table) -> impl Iterator<Item = &Entry> {
+pub(super) fn all(table: &Table) -> impl Iterator<Item = &Entry> {
     PHASES.iter().flat_map(|phase| table.of(*phase))
 }
 
@@ -70,25 +70,25 @@ fn feed(hook: &Hook) -> Feed {
     Feed::new("hook", &hook.id.to_string())
 }
 
-pub fn added(sql: &mut Sql<'_>, hook: &Hook) -> Result<()> {
+pub(super) fn added(sql: &mut Sql<'_>, hook: &Hook) -> Result<()> {
     if hook.phase == Phase::Closed {
         closes::subscribe(sql, &hook.author())?;
     }
     if hook.phase.is_guard() { Ok(()) } else { feed(hook).create(sql).and_then(|()| queue::create(sql, hook.id)) }
 }
 
-pub fn removed(sql: &mut Sql<'_>, hook: &Hook) -> Result<()> {
+pub(super) fn removed(sql: &mut Sql<'_>, hook: &Hook) -> Result<()> {
     if hook.phase == Phase::Closed {
         closes::unsubscribe(sql, &hook.author())?;
     }
     feed(hook).remove(sql).and_then(|()| queue::remove(sql, hook.id))
 }
 
-pub fn status(sql: &mut Sql<'_>, hook: &Hook) -> Result<Option<ObserverStatus>> {
+pub(super) fn status(sql: &mut Sql<'_>, hook: &Hook) -> Result<Option<ObserverStatus>> {
     queue::status(sql, hook.id)
 }
 
-pub fn metrics(hooks: &Hooks) -> Vec<Metric> {
+pub(super) fn metrics(hooks: &Hooks) -> Vec<Metric> {
     let Counts { delivered, failed, dropped } = &hooks.observed;
     let counters = [
         ("nexus_hook_deliveries_total", "Events that observers have accepted.", delivered),
@@ -100,7 +100,7 @@ pub fn metrics(hooks: &Hooks) -> Vec<Metric> {
         .into()
 }
 
-pub fn start(hooks: &Arc<Hooks>) -> nexus_kernel::Result<Worker> {
+pub(super) fn start(hooks: &Arc<Hooks>) -> nexus_kernel::Result<Worker> {
     let hooks = hooks.clone();
     Worker::spawn(super::NAME, move |stop| {
         let is_running = AtomicBool::new(true);

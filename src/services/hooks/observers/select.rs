@@ -10,7 +10,7 @@ use crate::merge_guard::PendingMerge;
 use crate::principal::Principal;
 
 /// Names a merge and whose work it is. The log has its events as the owner's, with this detail.
-pub fn merge_detail(merge: &PendingMerge<'_>, principal: &str) -> String {
+pub(crate) fn merge_detail(merge: &PendingMerge<'_>, principal: &str) -> String {
     match merge.job {
         Some(job) => format!("merge job {job} for {principal}"),
         None => format!("merge branch {} for {principal}", merge.branch),
@@ -32,7 +32,7 @@ fn is_same_merge(one: &Change, other: &Change) -> bool {
 }
 
 /// Leaves a merge that a full page may have cut to the next page, unless it starts this one. Returns whether it does.
-pub fn keep_merges_whole(page: &mut FeedPage) -> bool {
+pub(super) fn keep_merges_whole(page: &mut FeedPage) -> bool {
     let Some(last) = page.changes.last().filter(|last| page.is_full() && merge_of(last).is_some()) else {
         return false;
     };
@@ -47,7 +47,7 @@ pub fn keep_merges_whole(page: &mut FeedPage) -> bool {
 }
 
 /// Returns an observer's events, each with its time.
-pub fn events(entry: &Entry, changes: &[Change], is_file: &dyn Fn(&Change) -> bool) -> Vec<(i64, HookEvent)> {
+pub(super) fn events(entry: &Entry, changes: &[Change], is_file: &dyn Fn(&Change) -> bool) -> Vec<(i64, HookEvent)> {
     let (Entry { hook, matcher }, mut events) = (entry, Vec::new());
     let mut merge: Option<&Change> = None;
     for change in changes.iter().filter(|change| change.branch.is_none() && !change.principal.starts_with("hook:")) {
@@ -105,7 +105,7 @@ pub fn events(entry: &Entry, changes: &[Change], is_file: &dyn Fn(&Change) -> bo
 }
 
 /// Moves an event's paths from below one directory to below another. Returns `None` if one is elsewhere.
-pub fn rebase(mut event: HookEvent, from: &Path, to: &Path) -> Option<HookEvent> {
+pub(super) fn rebase(mut event: HookEvent, from: &Path, to: &Path) -> Option<HookEvent> {
     event.changes.retain(|change| change.path.0.starts_with(from));
     let changed = event.changes.iter_mut().map(|change| &mut change.path);
     for RawPath(path) in changed.chain(&mut event.target).chain([&mut event.path]) {

@@ -13,7 +13,7 @@ use crate::api::Action;
 use crate::namespaces::place::Place;
 use crate::namespaces::viewpoint::Viewpoint;
 
-pub struct Checker<'a> {
+pub(crate) struct Checker<'a> {
     fs: &'a ViewFs,
     /// The operation, for the record of a denial.
     op: &'static str,
@@ -21,7 +21,7 @@ pub struct Checker<'a> {
 }
 
 /// A file at a name.
-pub struct Found<'a> {
+pub(crate) struct Found<'a> {
     pub place: Place,
     pub attr: Attr,
     pub is_shown: bool,
@@ -29,14 +29,14 @@ pub struct Found<'a> {
 }
 
 /// The reference that a lookup has taken in an attached file system. No other counts them.
-pub struct Reference<'a> {
+pub(crate) struct Reference<'a> {
     fs: &'a ViewFs,
     file: Option<FileId>,
 }
 
 impl Reference<'_> {
     /// Leaves it to the caller of the lookup.
-    pub fn hand_over(mut self) {
+    pub(super) fn hand_over(mut self) {
         self.file = None;
     }
 }
@@ -59,13 +59,13 @@ fn decide<T>(fs: &ViewFs, result: crate::Result<T>) -> Result<T> {
 }
 
 /// Leaves out what a directory's attributes say about its entries.
-pub fn bare(attr: Attr) -> Attr {
+pub(super) fn bare(attr: Attr) -> Attr {
     let time = attr.inode.btime;
     Attr { inode: Inode { nlink: 1, size: 0, atime: time, mtime: time, ctime: time, ..attr.inode }, ..attr }
 }
 
 /// Returns attributes as the view shows them.
-pub fn present(attr: Attr, place: &Place) -> Attr {
+pub(super) fn present(attr: Attr, place: &Place) -> Attr {
     if place.standing.rights.read { attr } else { bare(attr) }
 }
 
@@ -74,22 +74,22 @@ impl<'a> Checker<'a> {
         Ok(Checker { view: decide(fs, fs.session.viewpoint())?, fs, op })
     }
 
-    pub fn decide<T>(&self, result: crate::Result<T>) -> Result<T> {
+    pub(super) fn decide<T>(&self, result: crate::Result<T>) -> Result<T> {
         decide(self.fs, result)
     }
 
     /// Records a denial, and returns `error`.
-    pub fn deny(&self, place: &Place, error: Error) -> Error {
+    pub(super) fn deny(&self, place: &Place, error: Error) -> Error {
         self.fs.session.record_denial(Some(place), self.op);
         error
     }
 
-    pub fn require(&self, place: &Place, action: Action) -> Result<()> {
+    pub(super) fn require(&self, place: &Place, action: Action) -> Result<()> {
         if place.standing.rights.allows(action) { Ok(()) } else { Err(self.deny(place, Error::AccessDenied)) }
     }
 
     /// Fails if the descriptor is fenced.
-    pub fn through(self, file: FileId, handle: Handle) -> Result<Self> {
+    pub(super) fn through(self, file: FileId, handle: Handle) -> Result<Self> {
         let open = self
             .fs
             .session
@@ -102,17 +102,17 @@ impl<'a> Checker<'a> {
     }
 
     /// Fails with `NotFound` unless the view shows the place.
-    pub fn shown(&self, place: Arc<Place>) -> Result<Arc<Place>> {
+    pub(super) fn shown(&self, place: Arc<Place>) -> Result<Arc<Place>> {
         let is_shown = place.id == self.fs.root || self.decide(self.view.shows(&place))?;
         if is_shown { Ok(place) } else { Err(self.deny(&place, Error::NotFound)) }
     }
 
-    pub fn directory(&self, dir: FileId) -> Result<Arc<Place>> {
+    pub(super) fn directory(&self, dir: FileId) -> Result<Arc<Place>> {
         self.shown(self.decide(self.view.directory(dir))?)
     }
 
     /// Returns the place of a file that the view shows, or that is open through it.
-    pub fn visible(&self, file: FileId) -> Result<Arc<Place>> {
+    pub(super) fn visible(&self, file: FileId) -> Result<Arc<Place>> {
         let opened_at = || self.fs.session.open_files.lock().get(&file).map(|open| open.place.clone());
         match self.decide(self.view.locate(file)) {
             Ok(place) if place.standing.rights.read || opened_at().is_some() => Ok(place),
@@ -130,13 +130,13 @@ impl<'a> Checker<'a> {
     }
 
     /// Returns the place of a file on which the principal has a right.
-    pub fn file(&self, file: FileId, action: Action) -> Result<Arc<Place>> {
+    pub(super) fn file(&self, file: FileId, action: Action) -> Result<Arc<Place>> {
         let place = self.visible(file)?;
         self.require(&place, action).map(|()| place)
     }
 
     /// Looks up a name, and says whether the view shows it.
-    pub fn find(&self, ctx: &RequestContext, dir: &Arc<Place>, name: &[u8]) -> Result<Option<Found<'a>>> {
+    pub(super) fn find(&self, ctx: &RequestContext, dir: &Arc<Place>, name: &[u8]) -> Result<Option<Found<'a>>> {
         let (inner, tree) = (&self.fs.inner, self.view.tree());
         let mut attr = match self.fs.lookup_across(ctx, dir.id, name) {
             Err(Error::NotFound) => return Ok(None),
@@ -155,7 +155,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Looks up a name that the view shows.
-    pub fn named(&self, ctx: &RequestContext, dir: &Arc<Place>, name: &[u8]) -> Result<Found<'a>> {
+    pub(super) fn named(&self, ctx: &RequestContext, dir: &Arc<Place>, name: &[u8]) -> Result<Found<'a>> {
         match self.find(ctx, dir, name)? {
             Some(found) if found.is_shown => Ok(found),
             Some(found) => Err(self.deny(&found.place, Error::NotFound)),
@@ -164,7 +164,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks that a name can be removed.
-    pub fn removable(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<(Place, Attr)> {
+    pub(super) fn removable(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<(Place, Attr)> {
         let dir = self.directory(dir)?;
         let Found { place, attr, .. } = self.named(ctx, &dir, name)?;
         let is_allowed =
@@ -173,7 +173,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks that a name can be given to `file`, or to a new file.
-    pub fn new_name(&self, dir: FileId, name: &[u8], file: Option<FileId>, is_symlink: bool) -> Result<Place> {
+    pub(super) fn new_name(&self, dir: FileId, name: &[u8], file: Option<FileId>, is_symlink: bool) -> Result<Place> {
         let dir = self.directory(dir)?;
         let place = self.decide(self.view.entry(&dir, Bytes::copy_from_slice(name), file))?;
         // A link named `.git` would let `.git/config` be written at another path.
@@ -184,7 +184,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks that a file can get another name without gaining rights or leaving a rule. EXDEV makes programs copy it.
-    pub fn carry(&self, source: &Place, attr: &Attr, dir: FileId, name: &[u8]) -> Result<Place> {
+    pub(super) fn carry(&self, source: &Place, attr: &Attr, dir: FileId, name: &[u8]) -> Result<Place> {
         if source.id.zone() != dir.zone() {
             self.directory(dir)?;
             return Err(if attr.node.ino() == nexus_kernel::Ino::ROOT { Error::Busy } else { Error::CrossZone });

@@ -23,7 +23,7 @@ use crate::event_log::OFFLINE;
 use crate::steps::{Descriptor, Through};
 use checks::{Checker, Found, present};
 
-pub struct ViewLayer {
+pub(crate) struct ViewLayer {
     pub session: Arc<ViewSession>,
     /// The directory that the front end serves.
     pub root: FileId,

@@ -8,7 +8,7 @@ const GIT_KEY_NAMES: [&str; 2] = ["signingkey", "sslkey"];
 /// Inline tables that are nested deeper are removed.
 const MAX_DEPTH: usize = 8;
 
-pub fn filter(unwanted: Unwanted, syntax: Syntax, text: &str) -> String {
+pub(super) fn filter(unwanted: Unwanted, syntax: Syntax, text: &str) -> String {
     let mut rest = text.trim_start_matches('\u{feff}');
     let mut kept = text[..text.len() - rest.len()].to_owned();
     let mut is_section_wanted = true;

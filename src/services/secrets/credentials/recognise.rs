@@ -51,7 +51,7 @@ fn last_part(key: &str) -> String {
     key.rsplit([':', '.', '/']).next().unwrap_or(key).to_ascii_lowercase()
 }
 
-pub fn is_credential_key(key: &str) -> bool {
+pub(super) fn is_credential_key(key: &str) -> bool {
     if let Some((group, _)) = key.strip_prefix("BUNDLE_").and_then(|rest| rest.split_once("__")) {
         return !BUNDLER_GROUPS.contains(&group);
     }
@@ -64,7 +64,7 @@ pub fn is_credential_key(key: &str) -> bool {
 }
 
 /// Whether a setting is a credential. `MAX_TOKENS=4096` is none, and `PASSWORD=4096` is one.
-pub fn is_credential(key: &str, value: &str) -> bool {
+pub(super) fn is_credential(key: &str, value: &str) -> bool {
     let is_quantity = || {
         value.trim().trim_matches(QUOTES).parse::<u32>().is_ok()
             && last_part(key).split(['_', '-', ' ']).any(|word| QUANTITY_WORDS.contains(&word))
@@ -112,14 +112,14 @@ pub fn has_token(text: &str) -> bool {
 }
 
 /// `GOPROXY` is none: it names a registry.
-pub fn is_proxy_key(key: &str) -> bool {
+pub(super) fn is_proxy_key(key: &str) -> bool {
     let name = last_part(key).replace(['_', '-'], "");
     let rest = ["https", "http", "socks", "all", "non", "no"].iter().find_map(|start| name.strip_prefix(start));
     ["proxy", "proxies", "proxyhost", "proxyhosts", "proxyport", "proxyservers"].contains(&rest.unwrap_or(&name))
 }
 
 /// Whether a value is a switch, or only refers to a variable.
-pub fn is_harmless(value: &str) -> bool {
+fn is_harmless(value: &str) -> bool {
     let value = value.trim().trim_matches(QUOTES);
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "_.".contains(c));
     if let Some(name) = value.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')) {
@@ -132,7 +132,7 @@ pub fn is_harmless(value: &str) -> bool {
 }
 
 /// Whether free text, such as a comment or a command, assigns a credential or has a token of a well-known form.
-pub fn holds_credential(text: &str) -> bool {
+pub(super) fn holds_credential(text: &str) -> bool {
     if has_token(text) {
         return true;
     }
@@ -150,7 +150,7 @@ pub fn holds_credential(text: &str) -> bool {
 }
 
 /// Removes the login from each URL in a text.
-pub fn without_logins(text: &str) -> String {
+pub(super) fn without_logins(text: &str) -> String {
     let mut kept = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("://") {

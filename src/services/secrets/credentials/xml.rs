@@ -2,7 +2,7 @@
 
 use super::Unwanted;
 
-pub fn filter(unwanted: Unwanted, text: &str) -> String {
+pub(super) fn filter(unwanted: Unwanted, text: &str) -> String {
     let mut kept = String::new();
     let mut rest = text;
     while let Some(start) = rest.find('<') {

@@ -18,7 +18,7 @@ pub const FILE_NAMES: [&str; 2] = ["SKILL.md", "skill.md"];
 /// The most content of a skill. The reply that shows one must stay below 16 MiB.
 pub const MAX_BYTES: usize = 8 << 20;
 /// The most content in one request. With the other limits, it keeps the request below 1 MiB.
-pub const MAX_PART_BYTES: usize = 640 << 10;
+pub(super) const MAX_PART_BYTES: usize = 640 << 10;
 /// The most files of a skill.
 pub const MAX_FILES: usize = 256;
 /// The most names in the path of a skill's file.

@@ -11,7 +11,7 @@ const END: char = '\0';
 
 type Result<T> = std::result::Result<T, Problem>;
 
-pub enum Node {
+pub(crate) enum Node {
     Text(String),
     List(Vec<Node>),
     /// Each value comes with the line of its key.
@@ -19,7 +19,7 @@ pub enum Node {
 }
 
 impl Node {
-    pub fn to_json(&self) -> serde_json::Value {
+    pub(super) fn to_json(&self) -> serde_json::Value {
         match self {
             Node::Text(text) => text.as_str().into(),
             Node::List(items) => items.iter().map(Node::to_json).collect(),
@@ -29,7 +29,7 @@ impl Node {
 }
 
 /// Parses a document whose lines end in LF.
-pub fn parse(text: &str) -> Result<Node> {
+pub(super) fn parse(text: &str) -> Result<Node> {
     let is_forbidden = |c: &char| c.is_control() && !"\t\n\u{85}".contains(*c) || "\u{fffe}\u{ffff}".contains(*c);
     if let Some((line, c)) = (1..).zip(text.lines()).find_map(|(at, line)| Some((at, line.chars().find(is_forbidden)?)))
     {

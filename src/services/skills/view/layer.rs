@@ -27,7 +27,7 @@ const SKILLS_NAME: &[u8] = b"skills";
 /// The position of a covered name in a real directory: after `.` and `..`, and before all stored entries.
 const COVER_COOKIE: u64 = 255;
 
-pub struct SkillLayer {
+pub(crate) struct SkillLayer {
     pub(super) source: Arc<Source>,
     pub top: FileId,
 }

@@ -13,7 +13,7 @@ use super::Skills;
 use crate::namespaces::{ViewExtension, ViewSession, Viewpoint};
 use crate::principal::Principal;
 use nodes::SkillSet;
-pub use nodes::Versions;
+pub(crate) use nodes::Versions;
 
 impl ViewExtension for Skills {
     fn layer(self: Arc<Self>, _: &Arc<ViewSession>) -> Option<Box<dyn Layer>> {

@@ -15,24 +15,24 @@ use crate::tasks::bundles;
 
 /// The ids and handles from here up. They are in the last index of attached file systems, which front ends already expect
 /// to have no zone, and above the numbers that one of those could reach.
-pub const FIRST_ID: u64 = u64::MAX << 47;
+pub(super) const FIRST_ID: u64 = u64::MAX << 47;
 /// `.agents`, unless the agent sees a real one.
-pub const AGENTS: FileId = FileId(FIRST_ID + 1);
+pub(super) const AGENTS: FileId = FileId(FIRST_ID + 1);
 /// `.agents/skills`.
-pub const SKILLS: FileId = FileId(FIRST_ID + 2);
+pub(super) const SKILLS: FileId = FileId(FIRST_ID + 2);
 /// The low bits of an id are the index of a node, and the others the number of its version.
 const INDEX_BITS: u32 = 16;
 
-pub fn is_ours(file: FileId) -> bool {
+pub(super) fn is_ours(file: FileId) -> bool {
     file.0 >= FIRST_ID
 }
 
 /// The versions that views use, so that they share memory and ids. Numbers are never reused.
 #[derive(Default)]
-pub struct Versions(Mutex<(u64, HashMap<String, Weak<Version>>)>);
+pub(crate) struct Versions(Mutex<(u64, HashMap<String, Weak<Version>>)>);
 
 /// The skills of one view, by name.
-pub type SkillSet = BTreeMap<Bytes, Arc<Version>>;
+pub(crate) type SkillSet = BTreeMap<Bytes, Arc<Version>>;
 
 impl Versions {
     pub(super) fn of(&self, skills: Vec<SkillRef>, db: &Arc<Db>) -> SkillSet {
@@ -52,7 +52,7 @@ impl Versions {
 }
 
 /// One version of a skill. Its files are read when they are first needed.
-pub struct Version {
+pub(crate) struct Version {
     pub top: FileId,
     /// The time of its files. It tells versions apart for programs that compare only sizes and times.
     pub time: Timestamp,
@@ -61,7 +61,7 @@ pub struct Version {
     nodes: OnceLock<Vec<Node>>,
 }
 
-pub struct Node {
+pub(crate) struct Node {
     pub id: FileId,
     pub parent: FileId,
     pub name: Bytes,
@@ -71,15 +71,15 @@ pub struct Node {
 }
 
 impl Version {
-    pub fn has(&self, file: FileId) -> bool {
+    pub(super) fn has(&self, file: FileId) -> bool {
         file.0 >> INDEX_BITS == self.top.0 >> INDEX_BITS
     }
 
-    pub fn node(&self, file: FileId) -> Result<&Node> {
+    pub(super) fn node(&self, file: FileId) -> Result<&Node> {
         self.nodes()?.get((file.0 - self.top.0) as usize).ok_or(Error::Stale)
     }
 
-    pub fn nodes(&self) -> Result<&[Node]> {
+    pub(super) fn nodes(&self) -> Result<&[Node]> {
         if let Some(nodes) = self.nodes.get() {
             return Ok(nodes);
         }

@@ -80,7 +80,7 @@ pub(crate) struct Parts {
 impl Parts {
     /// Loads the chain state and wraps `metastore` in a change recorder. The metastore must be unchanged since it was
     /// opened.
-    pub fn open(
+    pub(crate) fn open(
         layout: &Layout,
         volume: [u8; 16],
         metastore: &mut Arc<dyn Metastore>,
@@ -100,14 +100,14 @@ impl Parts {
 
 impl LocalBackups {
     /// Takes over from `parts`. The WAL must be unchanged since it was opened.
-    pub fn new(parts: Parts, root: Arc<LocalZone>, log: Arc<Wal>) -> LocalBackups {
+    pub(crate) fn new(parts: Parts, root: Arc<LocalZone>, log: Arc<Wal>) -> LocalBackups {
         let chain = Mutex::new(parts.chain);
         let is_whole = AtomicBool::new(log.keeps_more());
         LocalBackups { parts, root, log, chain, is_whole }
     }
 
     /// Starts the thread that makes a backup whenever one is due.
-    pub fn start(self: &Arc<Self>) -> Result<Worker> {
+    pub(super) fn start(self: &Arc<Self>) -> Result<Worker> {
         let this = self.clone();
         Worker::spawn_detachable("nexus-rescue", move |stop| {
             let mut pause = POLL_INTERVAL;
@@ -140,7 +140,7 @@ impl LocalBackups {
     }
 
     /// Backs up the current contents of the metastore.
-    pub fn make(&self) -> Result<()> {
+    pub(crate) fn make(&self) -> Result<()> {
         self.make_next(&mut self.chain.lock())
     }
 
@@ -207,7 +207,7 @@ impl LocalBackups {
     }
 
     /// Reads the whole current chain. If that fails, a full backup becomes due.
-    pub fn verify(&self) -> Result<()> {
+    pub(super) fn verify(&self) -> Result<()> {
         let mut chain = self.chain.lock();
         let read = verify_all(&self.parts.repository);
         if read.is_err() {
@@ -219,7 +219,7 @@ impl LocalBackups {
 
     /// Makes a final backup if that is quick, and saves the chain state. The root zone must be closed and the WAL still
     /// open. A failure only costs a full backup after the next start.
-    pub fn close(&self) {
+    pub(super) fn close(&self) {
         // A full backup may be in progress. It is repeated after the next start.
         let Some(mut chain) = self.chain.try_lock_for(CLOSE_TIMEOUT) else { return };
         let is_incremental = chain.newest.is_some() && !self.parts.saves_memory;

@@ -32,7 +32,7 @@ pub(super) const MAGIC: &[u8; 8] = b"NXSBSUM1";
 const MAX_FILE_BYTES: u64 = 8 << 20;
 
 /// Tracks which blobs have their checksums in the chain.
-pub struct ChecksumBackup {
+pub(crate) struct ChecksumBackup {
     content: Arc<SegmentStore>,
     path: PathBuf,
     stored: Mutex<BTreeSet<SealedBlob>>,
@@ -42,7 +42,7 @@ pub struct ChecksumBackup {
 
 /// What a backup changes about the checksums in its chain.
 #[derive(Default)]
-pub struct Coverage {
+pub(crate) struct Coverage {
     is_full: bool,
     /// The blobs that it has checksums of.
     added: Vec<SealedBlob>,
@@ -62,7 +62,7 @@ struct Saved {
 
 impl ChecksumBackup {
     /// Continues the chain whose newest backup has the number `newest`.
-    pub fn new(content: Arc<SegmentStore>, layout: &Layout, newest: Option<u64>) -> ChecksumBackup {
+    pub(crate) fn new(content: Arc<SegmentStore>, layout: &Layout, newest: Option<u64>) -> ChecksumBackup {
         let path = layout.backup.with_extension("blobs");
         let saved: Option<Saved> = std::fs::read(&path).ok().and_then(|bytes| decode("list of blobs", &bytes).ok());
         let stored = saved.filter(|saved| Some(saved.newest) == newest).map(|saved| saved.blobs);
@@ -86,7 +86,7 @@ impl ChecksumBackup {
     }
 
     /// Appends the section to a backup.
-    pub fn append(&self, backup: &File, is_full: bool) -> Result<Coverage> {
+    pub(super) fn append(&self, backup: &File, is_full: bool) -> Result<Coverage> {
         let mut covered = Coverage { is_full, ..Coverage::default() };
         let mut lacking = Vec::new();
         for id in self.candidates(is_full)? {
@@ -131,7 +131,7 @@ impl ChecksumBackup {
     }
 
     /// Records that a backup is in the store. `covered` is the result of [`ChecksumBackup::append`] for it.
-    pub fn record(&self, covered: Coverage) {
+    pub(super) fn record(&self, covered: Coverage) {
         *self.candidates.lock() = Some(covered.unsettled);
         let mut stored = self.stored.lock();
         if covered.is_full {
@@ -145,7 +145,7 @@ impl ChecksumBackup {
     }
 
     /// Saves what the chain that ends with backup `newest` covers, so that the next start can continue it.
-    pub fn save(&self, newest: u64) -> Result<()> {
+    pub(super) fn save(&self, newest: u64) -> Result<()> {
         write_atomically(&self.path, &encode(&Saved { newest, blobs: self.stored.lock().clone() })?)
     }
 }

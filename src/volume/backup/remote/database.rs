@@ -27,7 +27,7 @@ const MAGIC: &[u8; 8] = b"NXSRECS1";
 const CHUNK_BYTES: u64 = 64 << 10;
 
 /// Tracks which parts of the embedded database the backups lack.
-pub struct DatabaseBackup {
+pub(crate) struct DatabaseBackup {
     stores: Arc<ServiceStores>,
     layout: Layout,
     stored: Mutex<Stored>,
@@ -45,7 +45,7 @@ struct Stored {
 }
 
 /// What the next backup must contain of the database.
-pub struct Delta {
+pub(crate) struct Delta {
     pub section: File,
     state: Stored,
     /// Whether the database differs from its backup. A full backup needs the section either way.
@@ -54,7 +54,7 @@ pub struct Delta {
 
 impl DatabaseBackup {
     /// Continues the chain whose newest backup has the number `newest`.
-    pub fn new(stores: Arc<ServiceStores>, layout: Layout, newest: Option<u64>) -> DatabaseBackup {
+    pub(crate) fn new(stores: Arc<ServiceStores>, layout: Layout, newest: Option<u64>) -> DatabaseBackup {
         let saved = std::fs::read(layout.database_hashes()).unwrap_or_default();
         // The file begins with the number of a backup, and is of no use for any other.
         let hashes = newest.and_then(|number| saved.strip_prefix(&number.to_be_bytes())).unwrap_or_default().to_vec();
@@ -63,17 +63,17 @@ impl DatabaseBackup {
     }
 
     /// Whether a backup without a [`Delta`] would be restored without the volume's database.
-    pub fn is_missing(&self) -> bool {
+    pub(super) fn is_missing(&self) -> bool {
         self.stored.lock().is_missing
     }
 
     /// Whether the database may have changed since it was last backed up.
-    pub fn may_have_changed(&self) -> bool {
+    pub(super) fn may_have_changed(&self) -> bool {
         self.stored.lock().version != Some(self.stores.embedded_version())
     }
 
     /// Copies what a full or an incremental backup needs of the database, if anything.
-    pub fn capture(&self, is_full: bool) -> Result<Option<Delta>> {
+    pub(super) fn capture(&self, is_full: bool) -> Result<Option<Delta>> {
         if !is_full && !self.may_have_changed() {
             return Ok(None);
         }
@@ -97,7 +97,7 @@ impl DatabaseBackup {
     }
 
     /// Records that a backup with `delta` is in the store.
-    pub fn record(&self, delta: Option<Delta>, is_full: bool) {
+    pub(super) fn record(&self, delta: Option<Delta>, is_full: bool) {
         let mut stored = self.stored.lock();
         if let Some(delta) = delta {
             *stored = delta.state;
@@ -107,7 +107,7 @@ impl DatabaseBackup {
     }
 
     /// Saves the hashes of the chain that ends with backup `newest`, so that the next start can continue it.
-    pub fn save(&self, newest: u64) -> Result<()> {
+    pub(super) fn save(&self, newest: u64) -> Result<()> {
         let hashes = &self.stored.lock().hashes;
         match hashes.is_empty() {
             true => Ok(()),
@@ -144,7 +144,7 @@ pub(crate) struct ChunkHashes(Vec<[u8; 8]>);
 
 impl ChunkHashes {
     /// Reads the next section of the chain, and checks that the database would be intact after it.
-    pub fn verify_section(&mut self, section: &mut dyn Read) -> Result<()> {
+    pub(super) fn verify_section(&mut self, section: &mut dyn Read) -> Result<()> {
         self.read_section(section).map_err(|_| damaged())
     }
 
@@ -211,7 +211,7 @@ pub(crate) mod restore {
 
     /// Applies the section in `rest`, the part of a backup after the metadata, to the database in `layout`. Returns the
     /// hash that [`verify`] expects afterwards, or `None` if the backup has no section.
-    pub fn apply(rest: &mut dyn Read, layout: &Layout) -> Result<Option<u64>> {
+    pub(crate) fn apply(rest: &mut dyn Read, layout: &Layout) -> Result<Option<u64>> {
         read_section(rest, layout).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => damaged(),
             _ => failed("restore", &error),
@@ -219,7 +219,7 @@ pub(crate) mod restore {
     }
 
     /// Checks the restored database against the hash in the last section, and makes it durable.
-    pub fn verify(layout: &Layout, expected: u64) -> Result<()> {
+    pub(crate) fn verify(layout: &Layout, expected: u64) -> Result<()> {
         let check = || {
             let mut file = File::open(layout.records())?;
             let hashes = write_section(&mut file, &[], io::sink())?;

@@ -24,15 +24,15 @@ use crate::volume::backup::retention::{Kept, NextIds, Retention, Retired, Takeov
 use crate::volume::backup::verdict::{Findings, Verdict};
 
 /// The file with the record.
-pub const FILE: &str = "backup.history";
+pub(super) const FILE: &str = "backup.history";
 /// The file with the setting: `default`, or an encoded [`KeepPolicy`].
-pub const KEEP_FILE: &str = "backup.keep";
+pub(crate) const KEEP_FILE: &str = "backup.keep";
 /// The default keeps at least this many bytes of earlier backups.
 const MIN_CAP_BYTES: u64 = 10 << 30;
 
 /// How long earlier backups stay.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Keep {
+pub(crate) enum Keep {
     /// A day, within a cap in bytes, and until an explicit `gc` or a full store.
     Default,
     /// What the user has set.
@@ -41,16 +41,16 @@ pub enum Keep {
 
 impl Keep {
     /// Only the newest backup, as in a volume of an earlier release.
-    pub const NEWEST: Keep = Keep::Chosen(KeepPolicy::NEWEST);
+    pub(crate) const NEWEST: Keep = Keep::Chosen(KeepPolicy::NEWEST);
 
-    pub fn read(data: &Path) -> std::io::Result<Option<Keep>> {
+    pub(super) fn read(data: &Path) -> std::io::Result<Option<Keep>> {
         state_file::read_text(&data.join(KEEP_FILE), |text| match text.strip_suffix('\n')? {
             "default" => Some(Keep::Default),
             line => KeepPolicy::decode(line).map(Keep::Chosen),
         })
     }
 
-    pub fn write(&self, data: &Path) -> Result<()> {
+    pub(crate) fn write(&self, data: &Path) -> Result<()> {
         let text = match self {
             Keep::Default => "default".to_owned(),
             Keep::Chosen(policy) => policy.encode(),
@@ -58,7 +58,7 @@ impl Keep {
         write_atomically(&data.join(KEEP_FILE), format!("{text}\n").as_bytes())
     }
 
-    pub fn policy(&self) -> KeepPolicy {
+    pub(super) fn policy(&self) -> KeepPolicy {
         match self {
             Keep::Default => KeepPolicy::all_for(DAY_S),
             Keep::Chosen(policy) => policy.clone(),
@@ -68,7 +68,7 @@ impl Keep {
 
 /// The kept backups of a volume.
 #[derive(Default, Serialize, Deserialize)]
-pub struct History {
+pub(crate) struct History {
     pub retention: Retention,
     pub retired: BTreeMap<BlobId, Retired>,
     /// The number of the newest backup, which has no entry if it only records an expiry.
@@ -95,24 +95,24 @@ pub struct History {
 
 impl History {
     /// Reads the saved record, which is empty if there is none.
-    pub fn read(data: &Path) -> std::io::Result<History> {
+    pub(crate) fn read(data: &Path) -> std::io::Result<History> {
         Ok(state_file::read(&data.join(FILE), decode_hashed)?.unwrap_or_default())
     }
 
     /// Reads the saved record. One that is unreadable is empty until [`History::catch_up`] has rebuilt it.
-    pub fn load(data: &Path) -> History {
+    pub(super) fn load(data: &Path) -> History {
         History::read(data).unwrap_or_else(|error| {
             tracing::warn!("{error}; rebuilding it from the store");
             History::default()
         })
     }
 
-    pub fn save(&self, data: &Path) -> Result<()> {
+    pub(crate) fn save(&self, data: &Path) -> Result<()> {
         write_atomically(&data.join(FILE), &encode_hashed(self)?)
     }
 
     /// The record of a new owner, which keeps all that the store has.
-    pub fn after_takeover(listing: Option<&Listing>, next_ids: NextIds, now: Moment) -> History {
+    pub(crate) fn after_takeover(listing: Option<&Listing>, next_ids: NextIds, now: Moment) -> History {
         let mut history = History { moment: Some(now), ..History::default() };
         history.catch_up(listing, next_ids, now);
         history.begin_takeover(next_ids, now);
@@ -129,7 +129,7 @@ impl History {
     }
 
     /// Adds the backups that the store lists and the record lacks.
-    pub fn catch_up(&mut self, listing: Option<&Listing>, next_ids: NextIds, now: Moment) {
+    pub(super) fn catch_up(&mut self, listing: Option<&Listing>, next_ids: NextIds, now: Moment) {
         if let Some(listing) = listing {
             let mut chain_start = self.chain_start();
             let spans = Dependencies::of(&listing.header).unwrap_or_default().spans;
@@ -152,12 +152,12 @@ impl History {
     }
 
     /// The start of the newest backup's chain.
-    pub fn chain_start(&self) -> u64 {
+    pub(super) fn chain_start(&self) -> u64 {
         self.retention.backups.last().map_or(0, |last| last.chain_start)
     }
 
     /// The chains, as far as kept backups or the newest one need them.
-    pub fn spans(&self) -> Vec<Span> {
+    pub(super) fn spans(&self) -> Vec<Span> {
         let mut ends = BTreeMap::from_iter(self.retention.backups.iter().map(|kept| (kept.chain_start, kept.number)));
         ends.insert(self.chain_start(), self.head);
         let known = ends.into_iter().filter(|(first, last)| (1..=*last).contains(first));
@@ -165,7 +165,7 @@ impl History {
     }
 
     /// What the store must have.
-    pub fn expected(&self) -> Expected {
+    pub(super) fn expected(&self) -> Expected {
         let mut kept = Vec::from_iter(self.retention.backups.iter().map(|backup| backup.number));
         // The newest backup has no entry if it only records an expiry.
         if kept.last().is_some_and(|last| *last < self.head) {
@@ -177,14 +177,14 @@ impl History {
     }
 
     /// The backups of `retention` that no limit may expire.
-    pub fn protect(&self, retention: &mut Retention, keep: &Keep, elapsed_ms: u64) -> BTreeSet<u64> {
+    pub(super) fn protect(&self, retention: &mut Retention, keep: &Keep, elapsed_ms: u64) -> BTreeSet<u64> {
         // The default's limits in bytes come before any tier.
         let policy = if *keep == Keep::Default { KeepPolicy::NEWEST } else { keep.policy() };
         retention.protect(&policy, &|kept| self.findings.verdict(kept.number, true) == Verdict::Complete, elapsed_ms)
     }
 
     /// What stays once the next backup is stored. That has no entry if its state is unchanged.
-    pub fn plan(&self, next: Option<Kept>, keep: &Keep, elapsed_ms: u64) -> Retention {
+    pub(super) fn plan(&self, next: Option<Kept>, keep: &Keep, elapsed_ms: u64) -> Retention {
         let mut retention = self.retention.clone();
         if let Some(mut next) = next {
             // A backup for an fsync gives way to the next one, unless that lacks content.
@@ -211,7 +211,7 @@ impl History {
     /// `died` are the blobs that the volume's own zone has stopped using since the previous backup. `blobs` are that
     /// zone's live blobs whose records have changed, and all blobs of the other zones. It is `None` if a zone was held
     /// back, so that the backup may refer to any blob.
-    pub fn record(
+    pub(super) fn record(
         &mut self,
         number: u64,
         retention: Retention,
@@ -239,7 +239,7 @@ impl History {
     }
 
     /// Retires objects that the newest backup does not have, and returns those that no kept one needs either.
-    pub fn retire(&mut self, unused: &BTreeSet<BlobId>, lengths: &BTreeMap<BlobId, u64>) -> BTreeSet<BlobId> {
+    pub(super) fn retire(&mut self, unused: &BTreeSet<BlobId>, lengths: &BTreeMap<BlobId, u64>) -> BTreeSet<BlobId> {
         let before_newest = self.retention.backups.last().map_or(0, |last| last.number.saturating_sub(1));
         for id in unused {
             // Copies are not tracked in `last_seen`, so any earlier backup may have one.

@@ -31,7 +31,7 @@ pub(super) struct BlobChanges {
 impl LiveBlobs {
     /// Compares `state` with the last backup, since which `changes` have happened. `is_local` tells the blobs that are not
     /// in a store.
-    pub fn changes(
+    pub(super) fn changes(
         &self,
         state: &dyn MetaRead,
         changes: &Changes,
@@ -65,13 +65,13 @@ impl LiveBlobs {
     }
 
     /// Whether the state with these `changes` has content in a blob.
-    pub fn has(&self, changes: &BlobChanges, id: BlobId) -> bool {
+    pub(super) fn has(&self, changes: &BlobChanges, id: BlobId) -> bool {
         changes.live.contains(&id)
             || self.all.as_ref().is_some_and(|all| all.contains(&id)) && !changes.died.contains(&id)
     }
 
     /// Records that the state with these `changes` is the last backup's.
-    pub fn apply(&mut self, changes: BlobChanges) {
+    pub(super) fn apply(&mut self, changes: BlobChanges) {
         let all = self.all.get_or_insert_default();
         for id in &changes.died {
             all.remove(id);

@@ -61,7 +61,6 @@ use nexus_zone::LocalZone;
 use nexus_zone::backup::{Changes, Header};
 use parking_lot::{Mutex, MutexGuard};
 
-pub use parts::UncachedStore;
 pub(crate) use parts::{Parts, STORE_FILE, UNCLAIMED_FILE, backup_store};
 
 use self::checksums::ChecksumBackup;
@@ -305,35 +304,35 @@ impl Backups {
     }
 
     /// The store that holds the backups.
-    pub fn store_id(&self) -> StoreId {
+    pub(crate) fn store_id(&self) -> StoreId {
         self.parts.store.id
     }
 
     /// The time of the state that a restore would recover now.
-    pub fn newest(&self) -> Option<Timestamp> {
+    fn newest(&self) -> Option<Timestamp> {
         *self.newest.lock()
     }
 
     /// A problem that blocks all backups until the user acts.
-    pub fn problem(&self) -> Option<&'static str> {
+    pub(crate) fn problem(&self) -> Option<&'static str> {
         self.is_outdated.load(Ordering::Relaxed).then_some(OUTDATED_COPY)
     }
 
     /// Why the latest backup failed, if it did.
-    pub fn failure(&self) -> Option<String> {
+    pub(crate) fn failure(&self) -> Option<String> {
         self.failure.lock().clone()
     }
 
     /// The stores that content has been waiting for for over `longer`. Backups keep waiting for the default store, but
     /// go ahead without the content of added stores.
-    pub fn late(&self, longer: Duration) -> Vec<StoreId> {
+    pub(crate) fn late(&self, longer: Duration) -> Vec<StoreId> {
         let late = self.late.lock();
         late.iter().filter(|(_, late)| late.since.elapsed() > longer).map(|(store, _)| *store).collect()
     }
 
     /// Backs up the current state once its content is uploaded; does nothing if the state is unchanged. Fails with
     /// [`Error::Interrupted`] when `stop` fires.
-    pub fn make(&self, stop: &Stop) -> Result<()> {
+    pub(super) fn make(&self, stop: &Stop) -> Result<()> {
         let mut chain = self.lock_chain(stop)?;
         self.make_next(&mut chain, stop, Occasion::Regular)
     }
@@ -349,7 +348,7 @@ impl Backups {
 
     /// Ensures that the store has a backup of the current state or a later one. Callers that arrive during a backup
     /// share the next one.
-    pub fn ensure(&self) -> Result<()> {
+    pub(super) fn ensure(&self) -> Result<()> {
         self.ensure_within(FSYNC_TIMEOUT)
     }
 

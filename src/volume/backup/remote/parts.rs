@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nexus_kernel::util::state_file;
-use nexus_kernel::{Metastore, ObjectStore, StoreId};
+use nexus_kernel::{Metastore, StoreId};
 use nexus_zone::backup::Recorder;
 
 use super::delete_in_background;
@@ -16,16 +16,6 @@ use crate::volume::backup::client::Connection;
 use crate::volume::backup::policy::KeepPolicy;
 use crate::volume::backup::repository::BackupRepository;
 use crate::volume::data_dir::{DataDir, Layout};
-
-/// A store without its cache.
-pub struct UncachedStore {
-    /// The store.
-    pub objects: Arc<dyn ObjectStore>,
-    /// Whether it stores blobs without compression or encryption.
-    pub is_plain: bool,
-    /// Whether it is known to hold no backup that is newer than the data directory.
-    pub is_newest: bool,
-}
 
 /// The file with the id of the added store that holds the backups of a volume whose default store is local.
 pub(crate) const STORE_FILE: &str = "backup.store";
@@ -50,7 +40,7 @@ pub(crate) struct Parts {
 
 impl Parts {
     /// The parts of backups that start with a full one.
-    pub fn new(dir: &DataDir, store: Connection, recorder: Arc<Recorder>) -> Result<Parts> {
+    pub(crate) fn new(dir: &DataDir, store: Connection, recorder: Arc<Recorder>) -> Result<Parts> {
         let scratch = Layout::of(dir.path()).cache_of(store.id);
         let repository = BackupRepository::new(store.objects.clone(), store.is_plain, &scratch);
         let repository = repository.map_err(|why| Error::refused("store_backup", why))?;
@@ -60,7 +50,7 @@ impl Parts {
 
     /// Loads the chain state and wraps `metastore` in a change recorder. If backups are turned off, deletes the
     /// existing ones and returns `None`.
-    pub fn open(
+    pub(crate) fn open(
         dir: &DataDir,
         config: &Config,
         store: Connection,

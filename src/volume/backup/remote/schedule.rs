@@ -26,7 +26,7 @@ struct Position {
 }
 
 /// Starts the thread that makes a backup at this interval, if anything has changed.
-pub fn start(backups: Arc<Backups>, interval: Duration) -> Result<Worker> {
+pub(crate) fn start(backups: Arc<Backups>, interval: Duration) -> Result<Worker> {
     Worker::spawn_detachable("nexus-backup", move |stop| Schedule { backups }.run(interval, stop))
 }
 

@@ -34,7 +34,7 @@ pub(crate) enum Section<'a> {
 
 impl Section<'_> {
     /// Reads and verifies the section. `database` has the hashes from the earlier backups of the chain.
-    pub fn verify(self, database: &mut ChunkHashes) -> Result<()> {
+    pub(crate) fn verify(self, database: &mut ChunkHashes) -> Result<()> {
         match self {
             Section::Database(mut bytes) => database.verify_section(&mut bytes),
             Section::Zone { mut bytes, .. } => verify(&mut bytes).map(drop),
@@ -44,7 +44,7 @@ impl Section<'_> {
     }
 
     /// Reads to the section's end, without the earlier backups that verifying a database takes.
-    pub fn skip(self) -> Result<()> {
+    pub(crate) fn skip(self) -> Result<()> {
         match self {
             Section::Database(mut bytes) => skip_section(&mut bytes),
             other => other.verify(&mut ChunkHashes::default()),

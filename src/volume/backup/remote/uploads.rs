@@ -22,7 +22,7 @@ pub(super) struct Lag {
 }
 
 impl Lag {
-    pub fn now() -> Lag {
+    pub(super) fn now() -> Lag {
         Lag { since: Instant::now(), is_unreachable: false }
     }
 }

@@ -25,12 +25,12 @@ pub(in crate::volume) struct Connector {
 }
 
 impl Connector {
-    pub fn new(config: &Config, memory: Arc<TransferMemory>) -> Connector {
+    pub(crate) fn new(config: &Config, memory: Arc<TransferMemory>) -> Connector {
         Connector { config: config.clone(), memory, limiters: Mutex::default(), connections: Mutex::default() }
     }
 
     /// Opens the volume's default store.
-    pub fn open_default(&self, dir: &DataDir, limits: StoreLimits, access: Access) -> Result<OpenedStore> {
+    pub(crate) fn open_default(&self, dir: &DataDir, limits: StoreLimits, access: Access) -> Result<OpenedStore> {
         let share = self.share(limits);
         self.limiters.lock().insert(StoreId(0), share.limiter.clone());
         let location = super::default_location(dir, &self.config)?;
@@ -38,7 +38,7 @@ impl Connector {
     }
 
     /// Opens a store that is in the volume's list.
-    pub fn open_added(&self, dir: &DataDir, store: &NamedStore, access: Access) -> Result<OpenedStore> {
+    pub(crate) fn open_added(&self, dir: &DataDir, store: &NamedStore, access: Access) -> Result<OpenedStore> {
         let share = self.share(store.limits);
         self.limiters.lock().insert(store.id, share.limiter.clone());
         self.open(dir, &self.config, (store.id, &store.place), access, share)
@@ -58,12 +58,18 @@ impl Connector {
     }
 
     /// An open store without its cache; `None` for one in the data directory.
-    pub fn connection(&self, id: StoreId) -> Option<Connection> {
+    pub(crate) fn connection(&self, id: StoreId) -> Option<Connection> {
         self.connections.lock().get(&id).cloned()
     }
 
     /// Validates and claims a new store, and records it in `list`.
-    pub fn add(&self, dir: &DataDir, list: &mut StoreList, store: &NamedStore, fencing: bool) -> Result<OpenedStore> {
+    pub(crate) fn add(
+        &self,
+        dir: &DataDir,
+        list: &mut StoreList,
+        store: &NamedStore,
+        fencing: bool,
+    ) -> Result<OpenedStore> {
         let refused = |why| Error::refused(format!("store {}", store.name), why);
         let (layout, url) = (Layout::of(dir.path()), &store.place.url);
         if let Some(default) = &dir.identity().cloud {
@@ -107,25 +113,25 @@ impl Connector {
     }
 
     /// Drops the limiter and the client of a store that was removed.
-    pub fn remove(&self, id: StoreId) {
+    pub(crate) fn remove(&self, id: StoreId) {
         self.limiters.lock().remove(&id);
         self.connections.lock().remove(&id);
     }
 
     /// The limits in force for a store; `None` for one in the data directory.
-    pub fn limits(&self, id: StoreId) -> Option<StoreLimits> {
+    pub(crate) fn limits(&self, id: StoreId) -> Option<StoreLimits> {
         self.limiters.lock().get(&id).map(|limiter| limiter.limits())
     }
 
     /// Applies new limits to a store.
-    pub fn set_limits(&self, id: StoreId, limits: StoreLimits) {
+    pub(crate) fn set_limits(&self, id: StoreId, limits: StoreLimits) {
         if let Some(limiter) = self.limiters.lock().get(&id) {
             limiter.set(limits);
         }
     }
 
     /// Shortens retries from now on, so that an outage does not delay closing the volume.
-    pub fn begin_closing(&self) {
+    pub(crate) fn begin_closing(&self) {
         self.limiters.lock().values().for_each(|limiter| limiter.begin_closing());
     }
 

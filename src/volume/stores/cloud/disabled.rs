@@ -28,33 +28,33 @@ pub(crate) fn prepare_new_volume(config: &Config) -> Result<Option<StoreLocation
 pub(in crate::volume) struct Connector;
 
 impl Connector {
-    pub fn new(_: &Config, _: Arc<TransferMemory>) -> Connector {
+    pub(crate) fn new(_: &Config, _: Arc<TransferMemory>) -> Connector {
         Connector
     }
 
-    pub fn open_default(&self, _: &DataDir, _: StoreLimits, _: Access) -> Result<OpenedStore> {
+    pub(crate) fn open_default(&self, _: &DataDir, _: StoreLimits, _: Access) -> Result<OpenedStore> {
         Err(unsupported(DEFAULT_STORE))
     }
 
-    pub fn open_added(&self, _: &DataDir, store: &NamedStore, _: Access) -> Result<OpenedStore> {
+    pub(crate) fn open_added(&self, _: &DataDir, store: &NamedStore, _: Access) -> Result<OpenedStore> {
         Err(unsupported(&store.name))
     }
 
-    pub fn add(&self, _: &DataDir, _: &mut StoreList, store: &NamedStore, _: bool) -> Result<OpenedStore> {
+    pub(crate) fn add(&self, _: &DataDir, _: &mut StoreList, store: &NamedStore, _: bool) -> Result<OpenedStore> {
         Err(unsupported(&store.name))
     }
 
-    pub fn connection(&self, _: StoreId) -> Option<Connection> {
+    pub(crate) fn connection(&self, _: StoreId) -> Option<Connection> {
         None
     }
 
-    pub fn remove(&self, _: StoreId) {}
+    pub(crate) fn remove(&self, _: StoreId) {}
 
-    pub fn limits(&self, _: StoreId) -> Option<StoreLimits> {
+    pub(crate) fn limits(&self, _: StoreId) -> Option<StoreLimits> {
         None
     }
 
-    pub fn set_limits(&self, _: StoreId, _: StoreLimits) {}
+    pub(crate) fn set_limits(&self, _: StoreId, _: StoreLimits) {}
 
-    pub fn begin_closing(&self) {}
+    pub(crate) fn begin_closing(&self) {}
 }

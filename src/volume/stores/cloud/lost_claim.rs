@@ -49,7 +49,7 @@ where
 
 /// Claims the stores that have no claim, as a mount would. Returns a sentence for each that has one again. Any failure is
 /// left for the check of that store to report.
-pub fn repair(dir: &DataDir, config: &Config) -> crate::error::Result<Vec<String>> {
+pub(crate) fn repair(dir: &DataDir, config: &Config) -> crate::error::Result<Vec<String>> {
     // The cache may have the only copy of an object, and its limit at the last mount is not known.
     let connector =
         Connector::new(&Config { store_cache: u64::MAX, ..config.clone() }, TransferMemory::new(config.memory));

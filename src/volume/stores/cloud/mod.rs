@@ -25,7 +25,7 @@ use crate::config::{
 };
 use crate::error::{Error, Result};
 use crate::volume::backup::client::Connection;
-use crate::volume::backup::remote::{self, UncachedStore};
+use crate::volume::backup::remote;
 use crate::volume::backup::repository;
 use crate::volume::data_dir::{DataDir, Found, Layout, id_text, random_u64};
 
@@ -67,23 +67,11 @@ fn was_created_plain(dir: &DataDir, id: StoreId) -> bool {
 
 /// A store's share of the resources for transfers.
 #[derive(Clone)]
-pub struct TransferBudget {
+pub(crate) struct TransferBudget {
     /// Limits requests in flight and bandwidth.
     pub limiter: Arc<Limiter>,
     /// Limits the memory of uploads and downloads in flight.
     pub memory: Arc<StoreMemory>,
-}
-
-/// Opens the default store of the volume in `dir`. Unless the volume is new, this succeeds even if the store is
-/// unreachable: cached content can be read, and the rest becomes readable when the store is back.
-pub fn open(
-    dir: &DataDir,
-    config: &Config,
-    layout: &Layout,
-    access: Access,
-    budget: TransferBudget,
-) -> Result<OpenedStore> {
-    open_place(dir, config, (StoreId(0), &default_location(dir, config)?), layout, access, budget)
 }
 
 /// The location of the default store, with the overrides from `config` applied.
@@ -139,18 +127,6 @@ pub fn new_place(config: &Config) -> Result<Option<StoreLocation>> {
     config.cloud.clone().map(StoreLocation::with_key_fingerprint).transpose()
 }
 
-/// Opens any store of the volume in `dir`. An unreachable store is handled as in [`open`].
-pub fn open_place(
-    dir: &DataDir,
-    config: &Config,
-    (id, location): (StoreId, &StoreLocation),
-    layout: &Layout,
-    access: Access,
-    budget: TransferBudget,
-) -> Result<OpenedStore> {
-    Ok(connect(dir, config, (id, location), layout, access, budget)?.0)
-}
-
 /// Does the work of [`open_place`], and also returns what backups and takeovers need.
 fn connect(
     dir: &DataDir,
@@ -188,9 +164,8 @@ fn connect(
             objects =
                 Arc::new(CachedStore::within(objects, &layout.cache_of(id), limits, budget.memory).map_err(failed)?);
         }
-        let below = UncachedStore { objects: uncached.clone(), is_plain, is_newest };
         let connection = Connection { id, client, objects: uncached, is_plain, is_newest, origin: origin(location)? };
-        Ok((OpenedStore { objects, below, away }, connection))
+        Ok((OpenedStore { objects, away }, connection))
     };
     let Access::Change { new } = access else { return finish(store, false, None) };
     let random = || random_u64().map_err(|error| Error::io("read random numbers", error));
@@ -341,12 +316,12 @@ pub fn owner(dir: &Path, location: &StoreLocation) -> Result<Option<String>> {
 }
 
 /// Creates a client for the store at `location`, without sending a request. `dir` is used only in errors.
-pub fn store_to_read(dir: &Path, location: &StoreLocation) -> Result<CloudStore> {
+pub(crate) fn store_to_read(dir: &Path, location: &StoreLocation) -> Result<CloudStore> {
     CloudStore::open(&location.url, &options(location)?).map_err(|error| failed_at(dir, location, error))
 }
 
 /// Wraps an error from the store at `location`, for the volume in `dir`.
-pub fn failed_at(dir: &Path, location: &StoreLocation, error: nexus_kernel::Error) -> Error {
+pub(crate) fn failed_at(dir: &Path, location: &StoreLocation, error: nexus_kernel::Error) -> Error {
     Error::kernel(dir, format!("use the store {}", location.url), error)
 }
 

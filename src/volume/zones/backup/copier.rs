@@ -34,12 +34,12 @@ struct Failure {
 
 impl Failures {
     /// Why content of a blob could not be read.
-    pub fn error_of(&self, blob: BlobId) -> Option<&Error> {
+    pub(super) fn error_of(&self, blob: BlobId) -> Option<&Error> {
         self.0.get(&blob).map(|failure| &failure.error)
     }
 
     /// Forgets the blobs for which `is_over` holds.
-    pub fn forget(&mut self, is_over: impl Fn(BlobId) -> bool) {
+    pub(super) fn forget(&mut self, is_over: impl Fn(BlobId) -> bool) {
         self.0.retain(|blob, _| !is_over(*blob));
     }
 
@@ -65,7 +65,7 @@ pub(super) struct Copier<'a> {
 
 impl Copier<'_> {
     /// Copies what has no copy, and has not failed before. Returns whether all of it was tried by the time `until`.
-    pub fn copy_new(&mut self, extents: &BTreeMap<BlobId, Extents>, until: Instant) -> Result<bool> {
+    pub(super) fn copy_new(&mut self, extents: &BTreeMap<BlobId, Extents>, until: Instant) -> Result<bool> {
         self.copies.listed(self.repository)?;
         for (blob, extents) in extents {
             let mut known = self.copies.copied(*blob, Quality::Doubtful);
@@ -80,7 +80,7 @@ impl Copier<'_> {
     }
 
     /// Copies what has no copy of the present quality, until the time `until`.
-    pub fn improve(&mut self, extents: &BTreeMap<BlobId, Extents>, until: Instant) -> Result<()> {
+    pub(super) fn improve(&mut self, extents: &BTreeMap<BlobId, Extents>, until: Instant) -> Result<()> {
         let mut blobs = Vec::from_iter(extents);
         // Blobs that keep failing must not use up the time of the others. Those without a failure sort first.
         blobs.sort_by_key(|(blob, _)| self.failures.0.get(*blob).map(|failure| failure.last_tried));

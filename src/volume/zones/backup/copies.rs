@@ -59,7 +59,7 @@ pub(super) struct Needed {
 }
 
 impl Copies {
-    pub fn load(layout: &Layout) -> Result<Copies> {
+    pub(super) fn load(layout: &Layout) -> Result<Copies> {
         let mut copies = Copies {
             index: layout.backup.with_extension("index"),
             released_index: layout.backup.with_extension("copies"),
@@ -87,14 +87,14 @@ impl Copies {
     }
 
     /// Loads them into `slot`, unless it has them.
-    pub fn load_once<'a>(slot: &'a mut Option<Copies>, layout: &Layout) -> Result<&'a mut Copies> {
+    pub(super) fn load_once<'a>(slot: &'a mut Option<Copies>, layout: &Layout) -> Result<&'a mut Copies> {
         match slot {
             Some(copies) => Ok(copies),
             None => Ok(slot.insert(Copies::load(layout)?)),
         }
     }
 
-    pub fn save(&mut self) -> Result<()> {
+    pub(super) fn save(&mut self) -> Result<()> {
         if !self.is_saved {
             write_atomically(&self.index, &encode(&self.objects)?)?;
             forget(&self.released_index)?;
@@ -104,7 +104,7 @@ impl Copies {
     }
 
     /// Returns the numbers in the store. The first call forgets the objects that are gone.
-    pub fn listed(&mut self, repository: &BackupRepository) -> Result<&mut BTreeSet<u64>> {
+    pub(super) fn listed(&mut self, repository: &BackupRepository) -> Result<&mut BTreeSet<u64>> {
         if self.listed.is_none() {
             let listed: BTreeSet<u64> = repository.copies()?.into_iter().collect();
             self.forget_objects(|_, number| !listed.contains(&number));
@@ -116,12 +116,12 @@ impl Copies {
     }
 
     /// The numbers of the objects in the index.
-    pub fn numbers(&self) -> BTreeSet<u64> {
+    pub(super) fn numbers(&self) -> BTreeSet<u64> {
         self.objects.keys().map(|(_, number)| *number).collect()
     }
 
     /// The numbers of the objects with content of a blob.
-    pub fn numbers_of(&self, blob: BlobId) -> impl Iterator<Item = u64> {
+    pub(super) fn numbers_of(&self, blob: BlobId) -> impl Iterator<Item = u64> {
         self.of(blob).map(|(number, _)| number)
     }
 
@@ -130,7 +130,7 @@ impl Copies {
     }
 
     /// The ranges of a blob that have a copy of at least this quality.
-    pub fn copied(&self, blob: BlobId, quality: Quality) -> Ranges {
+    pub(super) fn copied(&self, blob: BlobId, quality: Quality) -> Ranges {
         let mut copied = Ranges::default();
         for (_, entry) in self.of(blob).filter(|(_, entry)| entry.quality >= quality) {
             for (start, end) in &entry.ranges {
@@ -141,7 +141,7 @@ impl Copies {
     }
 
     /// The objects of a blob that add nothing to the better ones, given all `extents` that refer to it.
-    pub fn replaced(&self, blob: BlobId, extents: &Extents) -> Vec<u64> {
+    pub(super) fn replaced(&self, blob: BlobId, extents: &Extents) -> Vec<u64> {
         let mut replaced = Vec::new();
         for (quality, better) in [(Quality::Damaged, Quality::Doubtful), (Quality::Doubtful, Quality::Good)] {
             let mut objects = self.of(blob).filter(|(_, entry)| entry.quality == quality).peekable();
@@ -164,7 +164,7 @@ impl Copies {
     }
 
     /// Records that an object is damaged or missing, so that its content is copied again.
-    pub fn mark_damaged(&mut self, damaged: u64) -> Result<()> {
+    pub(super) fn mark_damaged(&mut self, damaged: u64) -> Result<()> {
         for (_, entry) in self.objects.iter_mut().filter(|((_, number), _)| *number == damaged) {
             entry.quality = Quality::Damaged;
         }
@@ -173,7 +173,7 @@ impl Copies {
     }
 
     /// Stores a copy, unless it is empty.
-    pub fn put(&mut self, repository: &BackupRepository, copy: &CopyWriter) -> Result<()> {
+    pub(super) fn put(&mut self, repository: &BackupRepository, copy: &CopyWriter) -> Result<()> {
         if copy.size_bytes() == 0 {
             return Ok(());
         }
@@ -191,7 +191,7 @@ impl Copies {
     }
 
     /// Stores any object under the next number, and returns that.
-    pub fn put_file(&mut self, repository: &BackupRepository, file: File) -> Result<u64> {
+    pub(super) fn put_file(&mut self, repository: &BackupRepository, file: File) -> Result<u64> {
         let listed = self.listed(repository)?;
         let number = listed.last().map_or(FIRST_COPY, |last| last + 1);
         // Listed first, because a request that fails may still arrive.
@@ -201,7 +201,7 @@ impl Copies {
     }
 
     /// Takes the objects that are not needed out of the index, and lists them as unused.
-    pub fn retain(&mut self, repository: &BackupRepository, needed: &Needed) -> Result<()> {
+    pub(super) fn retain(&mut self, repository: &BackupRepository, needed: &Needed) -> Result<()> {
         let earlier = std::mem::take(&mut self.unused);
         let mut unused = self.listed(repository)?.clone();
         // An object that the index does not know may have what a zone lacks, so it does not become unused now.
@@ -220,7 +220,7 @@ impl Copies {
     }
 
     /// Deletes unused objects.
-    pub fn delete(&mut self, repository: &BackupRepository, numbers: &[u64]) -> Result<()> {
+    pub(super) fn delete(&mut self, repository: &BackupRepository, numbers: &[u64]) -> Result<()> {
         repository.delete(numbers)?;
         for number in numbers {
             self.unused.remove(number);

@@ -65,34 +65,34 @@ pub(super) struct CopyWriter {
 }
 
 impl CopyWriter {
-    pub fn new(blob: BlobId, quality: Quality) -> CopyWriter {
+    pub(crate) fn new(blob: BlobId, quality: Quality) -> CopyWriter {
         CopyWriter { header: Header { blob, quality, pieces: Vec::new() }, data: Vec::new() }
     }
 
     /// Adds the bytes at `offset` in the blob.
-    pub fn add(&mut self, offset: u64, bytes: &[u8]) {
+    pub(super) fn add(&mut self, offset: u64, bytes: &[u8]) {
         self.header.pieces.push(Piece { range: offset..offset + bytes.len() as u64, hash: xxh3_64(bytes) });
         self.data.extend_from_slice(bytes);
     }
 
-    pub fn blob(&self) -> BlobId {
+    pub(super) fn blob(&self) -> BlobId {
         self.header.blob
     }
 
-    pub fn quality(&self) -> Quality {
+    pub(super) fn quality(&self) -> Quality {
         self.header.quality
     }
 
-    pub fn ranges(&self) -> impl Iterator<Item = Range<u64>> {
+    pub(super) fn ranges(&self) -> impl Iterator<Item = Range<u64>> {
         self.header.pieces.iter().map(|piece| piece.range.clone())
     }
 
     /// The memory that its pieces take, which is 0 only without any.
-    pub fn size_bytes(&self) -> usize {
+    pub(super) fn size_bytes(&self) -> usize {
         self.data.len() + self.header.pieces.len() * size_of::<Piece>()
     }
 
-    pub fn encode(&self) -> Result<Vec<u8>> {
+    pub(super) fn encode(&self) -> Result<Vec<u8>> {
         let header = encode(&self.header)?;
         let stamp = [&(header.len() as u32).to_be_bytes()[..], &xxh3_64(&header).to_be_bytes()].concat();
         Ok([&MAGIC[..], &stamp, &header, &self.data, &header, &stamp].concat())

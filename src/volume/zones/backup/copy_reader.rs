@@ -39,7 +39,7 @@ const MIN_ZERO_RUN_BYTES: usize = 16;
 
 impl CopyReader {
     /// Reads and verifies these objects. Fails only if the store does.
-    pub fn open(repository: &BackupRepository, numbers: &BTreeSet<u64>) -> Result<CopyReader> {
+    pub(super) fn open(repository: &BackupRepository, numbers: &BTreeSet<u64>) -> Result<CopyReader> {
         let mut reader = CopyReader {
             repository: repository.clone(),
             parts: BTreeMap::new(),
@@ -79,7 +79,7 @@ impl CopyReader {
     }
 
     /// The start and end of each part of a range that has no intact copy.
-    pub fn missing(&self, blob: BlobId, range: &Range<u64>) -> Vec<(u64, u64)> {
+    pub(super) fn missing(&self, blob: BlobId, range: &Range<u64>) -> Vec<(u64, u64)> {
         let mut found = Ranges::default();
         for (start, part) in self.parts_in(blob, range) {
             found.add(start, part.end);
@@ -88,7 +88,7 @@ impl CopyReader {
     }
 
     /// Returns whether a range is all zeros in a doubtful copy, which may stand for content that was never sent.
-    pub fn is_doubtful(&self, blob: BlobId, range: &Range<u64>) -> bool {
+    pub(super) fn is_doubtful(&self, blob: BlobId, range: &Range<u64>) -> bool {
         self.doubtful_zeros.get(&blob).is_some_and(|zeros| zeros.missing(range.start, range.end).is_empty())
     }
 
@@ -118,11 +118,11 @@ impl LazyCopyReader {
     const START_BYTES: u64 = 64 << 10;
     const CACHED_OBJECTS: usize = 4;
 
-    pub fn new(repository: BackupRepository) -> LazyCopyReader {
+    pub(crate) fn new(repository: BackupRepository) -> LazyCopyReader {
         LazyCopyReader { repository, numbers: None, readers: BTreeMap::new(), recent: Vec::new() }
     }
 
-    pub fn read(&mut self, blob: BlobId, offset: u64, out: &mut [u8]) -> Result<()> {
+    pub(crate) fn read(&mut self, blob: BlobId, offset: u64, out: &mut [u8]) -> Result<()> {
         if self.numbers.is_none() {
             self.numbers = Some(self.read_headers()?);
         }

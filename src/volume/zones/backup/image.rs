@@ -16,11 +16,11 @@ use nexus_zone::cluster::store::records::{DAMAGED, OBJECTS};
 use crate::volume::backup::lost_files::paths_of;
 
 /// The ranges of one blob that extents refer to. They may overlap.
-pub type Extents = Vec<Range<u64>>;
+pub(crate) type Extents = Vec<Range<u64>>;
 
 /// A state of a zone, with only its files, its quotas and the settings that say what they mean. The zone's keys stay out of
 /// the store.
-pub struct Image {
+pub(crate) struct Image {
     pub state: Arc<dyn MetaSnapshot>,
     pub zone: Arc<RaftZone>,
     /// Whether a restore could reach this node's blobs, so that extents without a grant must be left out.
@@ -29,7 +29,7 @@ pub struct Image {
 
 /// The content that an [`Image`] refers to.
 #[derive(Default)]
-pub struct Blobs {
+pub(crate) struct Blobs {
     /// This node's blobs.
     pub own: Vec<(BlobId, Blob)>,
     /// The blobs of other members.
@@ -42,7 +42,7 @@ pub struct Blobs {
 
 impl Image {
     /// Finds the content, given this node's writer id and the records that are about to be backed up.
-    pub fn blobs(&self, writer: u32, changes: &Changes) -> Result<Blobs> {
+    pub(super) fn blobs(&self, writer: u32, changes: &Changes) -> Result<Blobs> {
         let is_foreign = |blob: BlobId| blob.is_some() && blob.origin().0 != writer;
         let mut found = Blobs::default();
         self.state.try_scan(Table::Blob, &[], &[0xff; 9], &mut |key, value| {
@@ -69,7 +69,7 @@ impl Image {
     }
 
     /// Returns the path of a file that has content in these ranges of a blob, unless it has no name.
-    pub fn path_with(&self, blob: BlobId, ranges: &Ranges) -> Result<Option<String>> {
+    pub(super) fn path_with(&self, blob: BlobId, ranges: &Ranges) -> Result<Option<String>> {
         let mut files = BTreeSet::new();
         self.state.try_scan(Table::Extent, &[], &[0xff; 9], &mut |key, value| {
             let extent: Extent = model::decode("extent", value)?;
@@ -129,7 +129,7 @@ impl MetaRead for Image {
 }
 
 /// The state behind an empty section.
-pub struct Nothing;
+pub(crate) struct Nothing;
 
 impl MetaRead for Nothing {
     fn get(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>> {

@@ -43,7 +43,6 @@ const CONTENT_ENTRY: &str = "content";
 /// Why a backup of a zone is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum KeptReason {
     /// The zone was destroyed.
     Destroyed,
@@ -53,7 +52,6 @@ pub enum KeptReason {
 
 /// A backup of a zone that is kept beside the volume's newest one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct KeptBackup {
     /// The zone's name.
     pub name: String,
@@ -77,18 +75,18 @@ pub(super) struct Record {
 }
 
 impl Record {
-    pub fn new(zone: ZoneId, name: &str, reason: KeptReason, now: Timestamp) -> Record {
+    pub(crate) fn new(zone: ZoneId, name: &str, reason: KeptReason, now: Timestamp) -> Record {
         let expires = now.sec.saturating_add_unsigned(KEEP_TIME.as_secs());
         let about = KeptBackup { name: name.to_owned(), id: zone.to_string(), reason, taken: None, expires };
         Record { zone: zone.0, about, object: None }
     }
 
-    pub fn is_for(&self, zone: ZoneId, reason: KeptReason) -> bool {
+    pub(super) fn is_for(&self, zone: ZoneId, reason: KeptReason) -> bool {
         self.zone == zone.0 && self.about.reason == reason
     }
 
     /// Keeps it from expiring while it is being restored, or is still needed.
-    pub fn extend(&mut self, now: Timestamp) {
+    pub(super) fn extend(&mut self, now: Timestamp) {
         if self.about.expires < now.sec.saturating_add_unsigned(RESTORE_TIME.as_secs()) {
             self.about.expires = now.sec.saturating_add_unsigned(2 * RESTORE_TIME.as_secs());
         }
@@ -128,7 +126,7 @@ pub(super) struct KeptBackups {
 }
 
 impl KeptBackups {
-    pub fn new(layout: &Layout, writer: u32) -> KeptBackups {
+    pub(crate) fn new(layout: &Layout, writer: u32) -> KeptBackups {
         KeptBackups {
             list: layout.backup.with_extension("kept"),
             scratch: Mutex::new(layout.backup.with_extension("zone")),
@@ -142,32 +140,32 @@ impl KeptBackups {
     }
 
     /// The names of the zones whose backups should be kept, but were damaged.
-    pub fn lost(&self) -> BTreeSet<String> {
+    pub(super) fn lost(&self) -> BTreeSet<String> {
         self.lost.lock().clone()
     }
 
     /// Whether the chain was found to be damaged since the last call.
-    pub fn take_chain_damage(&self) -> bool {
+    pub(super) fn take_chain_damage(&self) -> bool {
         self.has_found_chain_damage.swap(false, Ordering::Relaxed)
     }
 
     /// Whether any backup has ever been kept.
-    pub fn is_in_use(&self) -> bool {
+    pub(super) fn is_in_use(&self) -> bool {
         self.list.exists()
     }
 
     /// Makes [`KeptBackups::is_restoring`] true until the result is dropped.
-    pub fn begin_restoring(&self) -> MutexGuard<'_, ()> {
+    pub(super) fn begin_restoring(&self) -> MutexGuard<'_, ()> {
         self.restoring.lock()
     }
 
     /// Whether a backup is being restored, in which case none may go before it expires.
-    pub fn is_restoring(&self) -> bool {
+    pub(super) fn is_restoring(&self) -> bool {
         self.restoring.is_locked()
     }
 
     /// The records, oldest first.
-    pub fn records(&self) -> Result<Vec<Record>> {
+    pub(crate) fn records(&self) -> Result<Vec<Record>> {
         match std::fs::read(&self.list) {
             Ok(bytes) => model::decode(&self.list.display().to_string(), &bytes),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -176,7 +174,7 @@ impl KeptBackups {
     }
 
     /// Changes the records durably.
-    pub fn change(&self, change: impl FnOnce(&mut Vec<Record>)) -> Result<()> {
+    pub(super) fn change(&self, change: impl FnOnce(&mut Vec<Record>)) -> Result<()> {
         let _changing = self.changing.lock();
         let before = self.records()?;
         let mut records = before.clone();
@@ -186,7 +184,12 @@ impl KeptBackups {
 
     /// Moves the newest state of a zone in the chain into an object, and lists it as `record`. Without such a state, nothing
     /// is kept.
-    pub fn set_aside(&self, repository: &BackupRepository, copies: &mut Copies, mut record: Record) -> Result<()> {
+    pub(super) fn set_aside(
+        &self,
+        repository: &BackupRepository,
+        copies: &mut Copies,
+        mut record: Record,
+    ) -> Result<()> {
         let zone = ZoneId(record.zone);
         let reason = record.about.reason;
         let mut loaded = match self.load_from_chain(repository, zone) {
@@ -284,7 +287,7 @@ impl KeptBackups {
     }
 
     /// Returns what all kept backups need, including their own objects.
-    pub fn content(&self, repository: &BackupRepository) -> Result<Content> {
+    pub(super) fn content(&self, repository: &BackupRepository) -> Result<Content> {
         let numbers: BTreeSet<u64> = self.records()?.iter().filter_map(|record| record.object).collect();
         for number in &numbers {
             if self.contents.lock().contains_key(number) {
@@ -313,17 +316,17 @@ impl KeptBackups {
     }
 
     /// Makes [`KeptBackups::content`] verify an object again.
-    pub fn distrust(&self, number: u64) {
+    pub(super) fn distrust(&self, number: u64) {
         self.contents.lock().remove(&number);
     }
 
     /// The blobs of this node in the last result of [`KeptBackups::content`].
-    pub fn blobs(&self) -> BTreeSet<BlobId> {
+    pub(super) fn blobs(&self) -> BTreeSet<BlobId> {
         self.contents.lock().values().flat_map(|content| &content.blobs).copied().collect()
     }
 
     /// Reads the object with this number.
-    pub fn load(&self, repository: &BackupRepository, number: u64) -> Result<(LoadedZone, Content)> {
+    pub(super) fn load(&self, repository: &BackupRepository, number: u64) -> Result<(LoadedZone, Content)> {
         let metastore = self.temporary_metastore()?;
         let header = read_object(repository, number, |bytes| backup::apply(bytes, &metastore))?;
         let content = content_in(&header)?;

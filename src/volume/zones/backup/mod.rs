@@ -93,7 +93,12 @@ struct State {
 }
 
 impl ZoneBackups {
-    pub fn new(layout: Layout, writer: u32, content: Arc<dyn ContentStore>, clock: Arc<dyn Clock>) -> ZoneBackups {
+    pub(crate) fn new(
+        layout: Layout,
+        writer: u32,
+        content: Arc<dyn ContentStore>,
+        clock: Arc<dyn Clock>,
+    ) -> ZoneBackups {
         ZoneBackups {
             kept: KeptBackups::new(&layout, writer),
             layout,
@@ -113,12 +118,12 @@ impl ZoneBackups {
     }
 
     /// Follows the zones of `node` from now on.
-    pub fn attach(&self, node: &Arc<ZoneNode>) {
+    pub(super) fn attach(&self, node: &Arc<ZoneNode>) {
         *self.node.lock() = Some(node.clone());
     }
 
     /// Lets go of the node, which is about to close.
-    pub fn detach(&self) {
+    pub(super) fn detach(&self) {
         // A backup that holds the lock has just looked at the zones itself.
         if let Some(mut state) = self.state.try_lock()
             && let Err(error) = self.refresh(&mut state)
@@ -129,7 +134,7 @@ impl ZoneBackups {
     }
 
     /// Starts the thread that repeats [`ZoneBackups::announce`] for all zones.
-    pub fn start(self: &Arc<Self>) -> Result<()> {
+    pub(super) fn start(self: &Arc<Self>) -> Result<()> {
         let weak = Arc::downgrade(self);
         let announcer = Worker::spawn_detachable("nexus-zone-backups", move |stop| {
             while stop.sleep(ANNOUNCE_INTERVAL) {
@@ -145,12 +150,12 @@ impl ZoneBackups {
     }
 
     /// Ends that thread.
-    pub fn stop(&self) {
+    pub(super) fn stop(&self) {
         self.announcer.lock().take();
     }
 
     /// Tells a zone's members whether this node backs it up. Without a quorum, that happens later.
-    pub fn announce(&self, joined: &JoinedZone) {
+    pub(super) fn announce(&self, joined: &JoinedZone) {
         let _announcing = self.announcing.lock();
         if !joined.is_witness()
             && let Err(error) = self.is_active(joined.id()).and_then(|is_active| coverage::publish(joined, is_active))
@@ -160,17 +165,17 @@ impl ZoneBackups {
     }
 
     /// Makes the members of a zone that was a directory of `outer` warn if that has ended its backups.
-    pub fn inherit(&self, joined: &JoinedZone, outer: &JoinedZone) -> Result<()> {
+    pub(super) fn inherit(&self, joined: &JoinedZone, outer: &JoinedZone) -> Result<()> {
         if self.is_active(joined.id())? { Ok(()) } else { coverage::inherit(joined, outer) }
     }
 
     /// Ends the warning that nobody backs a zone up any more.
-    pub fn accept_end(&self, joined: &JoinedZone) -> Result<()> {
+    pub(super) fn accept_end(&self, joined: &JoinedZone) -> Result<()> {
         coverage::accept_end(joined)
     }
 
     /// The warnings about kept backups, whose zones may be gone.
-    pub fn kept_conditions(&self) -> Vec<Condition> {
+    pub(super) fn kept_conditions(&self) -> Vec<Condition> {
         let mut conditions = Vec::new();
         for name in self.kept.lost() {
             let message = format!(
@@ -183,7 +188,7 @@ impl ZoneBackups {
     }
 
     /// The warnings about the backups of these zones.
-    pub fn conditions(&self, node: &ZoneNode, reports: &[ZoneReport]) -> Vec<Condition> {
+    pub(super) fn conditions(&self, node: &ZoneNode, reports: &[ZoneReport]) -> Vec<Condition> {
         let mut conditions = self.warnings.lock().clone();
         conditions.extend(self.kept_conditions());
         for report in reports {
@@ -200,12 +205,12 @@ impl ZoneBackups {
     }
 
     /// Whether the volume makes backups, and they include this zone.
-    pub fn is_active(&self, zone: ZoneId) -> Result<bool> {
+    pub(super) fn is_active(&self, zone: ZoneId) -> Result<bool> {
         Ok(self.repository.get().is_some() && self.chosen()?.contains(&zone))
     }
 
     /// The zones that are to be backed up.
-    pub fn chosen(&self) -> Result<BTreeSet<ZoneId>> {
+    pub(super) fn chosen(&self) -> Result<BTreeSet<ZoneId>> {
         let path = self.list_path();
         let text = match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
@@ -216,7 +221,7 @@ impl ZoneBackups {
     }
 
     /// Starts or stops backing a zone up.
-    pub fn choose(&self, zone: ZoneId, is_backed_up: bool) -> Result<()> {
+    pub(super) fn choose(&self, zone: ZoneId, is_backed_up: bool) -> Result<()> {
         let _choosing = self.choosing.lock();
         let mut chosen = self.chosen()?;
         let is_changed = if is_backed_up { chosen.insert(zone) } else { chosen.remove(&zone) };
@@ -226,7 +231,7 @@ impl ZoneBackups {
 
     /// Keeps the last backup of a zone for [`KEEP_TIME`]. Must be called before the zone is deleted, so that no backup
     /// goes without both.
-    pub fn keep_last(&self, zone: ZoneId, name: &str) -> Result<()> {
+    pub(super) fn keep_last(&self, zone: ZoneId, name: &str) -> Result<()> {
         if !self.is_active(zone)? {
             return Ok(());
         }
@@ -237,13 +242,13 @@ impl ZoneBackups {
     }
 
     /// The kept backups, oldest first.
-    pub fn kept_backups(&self) -> Result<Vec<KeptBackup>> {
+    pub(super) fn kept_backups(&self) -> Result<Vec<KeptBackup>> {
         let records = if self.repository.get().is_some() { self.kept.records()? } else { Vec::new() };
         Ok(records.into_iter().map(|record| record.about).collect())
     }
 
     /// Lets the next backup delete a kept one.
-    pub fn forget_kept(&self, backup: &KeptBackup) -> Result<()> {
+    pub(super) fn forget_kept(&self, backup: &KeptBackup) -> Result<()> {
         let _not_in_use = self.kept.begin_restoring();
         self.kept.change(|records| records.retain(|record| record.about != *backup))
     }

@@ -32,7 +32,6 @@ const BATCH_WRITES: usize = 10_000;
 const MAX_NAMED: usize = 20;
 
 /// A zone that was restored from a kept backup.
-#[non_exhaustive]
 pub struct RestoredZone {
     /// The new zone.
     pub zone: Arc<JoinedZone>,
@@ -54,13 +53,13 @@ pub(in crate::volume) mod of_volume {
     use crate::volume::backup::repository::BackupRepository;
 
     /// A zone as the newest backup has it.
-    pub struct ZoneImage<'a> {
+    pub(crate) struct ZoneImage<'a> {
         pub header: &'a Header,
         pub metastore: &'a dyn Metastore,
     }
 
     /// Creates a zone from each image, and mounts it wherever its original was. Returns notes for the user.
-    pub fn restore(
+    pub(crate) fn restore(
         zones: &ZoneManager,
         images: &[ZoneImage<'_>],
         repository: &BackupRepository,

@@ -78,7 +78,7 @@ pub(super) struct Prepared {
 }
 
 impl Tracked {
-    pub fn new() -> Tracked {
+    pub(crate) fn new() -> Tracked {
         Tracked {
             name: String::new(),
             zone: None,
@@ -95,12 +95,12 @@ impl Tracked {
     }
 
     /// Whether content of other members has no copy.
-    pub fn is_incomplete(&self) -> bool {
+    pub(super) fn is_incomplete(&self) -> bool {
         self.uncopied.is_some()
     }
 
     /// Says what a restore from the last capture would lack.
-    pub fn problem(&self) -> Option<String> {
+    pub(super) fn problem(&self) -> Option<String> {
         let name = printable(&self.name);
         if let Some(Gap { bytes, example }) = &self.uncopied {
             let bytes = ByteSize(*bytes);
@@ -118,7 +118,7 @@ impl Tracked {
     }
 
     /// Says what the backups have only in doubtful copies.
-    pub fn doubt(&self) -> Option<String> {
+    pub(super) fn doubt(&self) -> Option<String> {
         let Gap { bytes, example } = self.unchecked.as_ref()?;
         Some(format!(
             "the backup of zone {} has {} that were copied while a member ran release 0.2.0, and may be zeros, such as \
@@ -129,7 +129,7 @@ impl Tracked {
     }
 
     /// Takes a state of the zone, and copies the other members' content in it.
-    pub fn prepare(&mut self, round: &mut Round<'_>) -> Result<Prepared> {
+    pub(super) fn prepare(&mut self, round: &mut Round<'_>) -> Result<Prepared> {
         let was_incomplete = self.is_incomplete();
         let prepared = self.prepare_once(round)?;
         // A second try is made only if content has just become unreadable, and nobody waits for this backup.

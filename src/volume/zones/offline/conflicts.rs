@@ -34,7 +34,6 @@ const MAX_NOTES: usize = 100;
 
 /// A conflict between a member's offline changes and the zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ZoneConflict {
     /// The contested path, from the zone's root. It has the version that reached the zone first.
     pub path: PathBuf,

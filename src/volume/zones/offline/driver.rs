@@ -30,7 +30,7 @@ use super::pins::{self, PinFollower, PinProgress};
 use super::renewal::Renewal;
 use crate::volume::engine::Engine;
 
-pub const TICK: Duration = Duration::from_millis(150);
+pub(super) const TICK: Duration = Duration::from_millis(150);
 /// How long a quorum has to respond. With two ticks and creating the branch, it makes up the promised two seconds.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1300);
 /// How long a quorum has to commit the withdrawal of the changes in flight. Unlike a probe, that needs its disks.
@@ -46,7 +46,7 @@ const UNIT_QUIET_SECS: u64 = 2;
 /// How long a member that is back tries to take its locks again. The leader first has to release its old ones.
 const RELOCK_TIME: Duration = Duration::from_secs(5);
 
-pub struct Driver {
+pub(crate) struct Driver {
     engine: Arc<Engine>,
     content: Arc<SharedContent>,
     pub joined: Arc<JoinedZone>,
@@ -109,7 +109,7 @@ impl CommitWatch {
 
 impl Driver {
     /// Creates the driver, and takes the member offline if an earlier process left it so.
-    pub fn new(
+    pub(crate) fn new(
         engine: Arc<Engine>,
         content: Arc<SharedContent>,
         joined: Arc<JoinedZone>,
@@ -142,7 +142,7 @@ impl Driver {
     }
 
     /// Whether the member is offline, or may have to go offline. A quiescent group wakes when it loses its quorum.
-    pub fn needs_watching(&self) -> bool {
+    pub(super) fn needs_watching(&self) -> bool {
         let zone = self.joined.zone();
         let (started, returned) = zone.switch().activity();
         let rest = zone.group().rest();
@@ -150,18 +150,18 @@ impl Driver {
     }
 
     /// Whether the working thread must run although the zone needs no watching.
-    pub fn is_work_due(&self, now: Instant) -> bool {
+    pub(super) fn is_work_due(&self, now: Instant) -> bool {
         let is_due = now >= *self.work_due.lock();
         is_due && (!self.joined.zone().group().rest().is_parked() || self.is_checking_pins())
     }
 
     /// Makes the working thread run once more.
-    pub fn request_work(&self) {
+    pub(super) fn request_work(&self) {
         *self.work_due.lock() = Instant::now();
     }
 
     /// Makes the working thread find out soon whether all pinned content is here.
-    pub fn request_pin_check(&self) {
+    pub(super) fn request_pin_check(&self) {
         if pins::may_exist(&self.engine, &self.joined) {
             self.pins.lock().request_check();
             self.request_work();
@@ -172,15 +172,15 @@ impl Driver {
         self.is_eventual() && self.pins.lock().is_behind()
     }
 
-    pub fn is_eventual(&self) -> bool {
+    pub(super) fn is_eventual(&self) -> bool {
         self.joined.zone().settings().get().mode == ZoneMode::Eventual
     }
 
-    pub fn branch(&self) -> Option<Arc<OfflineBranch>> {
+    pub(super) fn branch(&self) -> Option<Arc<OfflineBranch>> {
         self.branch.lock().clone()
     }
 
-    pub fn problem(&self) -> Option<String> {
+    pub(super) fn problem(&self) -> Option<String> {
         self.problem.lock().clone()
     }
 
@@ -202,7 +202,7 @@ impl Driver {
     }
 
     /// Goes offline at the user's request, and stays so.
-    pub fn disconnect(&self) -> Result<()> {
+    pub(super) fn disconnect(&self) -> Result<()> {
         let _working = self.working.lock();
         let zone = self.joined.zone();
         if self.branch().is_none() && zone.switch().probe(PROBE_TIMEOUT).is_some() {
@@ -215,7 +215,7 @@ impl Driver {
     }
 
     /// Removes the branch with all its changes.
-    pub fn discard(&self) -> Result<()> {
+    pub(super) fn discard(&self) -> Result<()> {
         let _working = self.working.lock();
         let (Some(branch), switch) = (self.branch(), self.joined.zone().switch()) else { return Ok(()) };
         self.joined.served().sync()?;
@@ -280,7 +280,7 @@ impl Driver {
     }
 
     /// Goes offline when the quorum is lost, and reconnects when it is back.
-    pub fn watch(&self, stop: &Stop) {
+    pub(super) fn watch(&self, stop: &Stop) {
         let switch = self.joined.zone().switch();
         let (mut started, mut outage, mut probed) = (0, None::<Instant>, None::<Instant>);
         // A call may have waited for a tick before this thread was started.
@@ -345,7 +345,7 @@ impl Driver {
     }
 
     /// Does what may wait for a quorum, until the zone is quiescent and nothing is due.
-    pub fn work(&self, stop: &Stop) {
+    pub(super) fn work(&self, stop: &Stop) {
         let mut progress = self.progress.lock();
         let Progress { pins, renewal, state } = progress.get_or_insert_with(|| Progress {
             pins: PinFollower::new(self.engine.clone(), self.content.clone(), self.joined.clone()),

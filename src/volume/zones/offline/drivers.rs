@@ -75,7 +75,7 @@ impl Drop for Slot {
 
 type Slots = Arc<Mutex<BTreeMap<ZoneIndex, Slot>>>;
 
-pub struct Drivers {
+pub(crate) struct Drivers {
     /// `None` until [`Drivers::start`], and then the thread once there is a zone.
     supervisor: Mutex<Option<Option<Worker>>>,
     slots: Slots,
@@ -86,7 +86,7 @@ pub struct Drivers {
 }
 
 impl Drivers {
-    pub fn new(
+    pub(crate) fn new(
         engine: Arc<Engine>,
         content: Arc<SharedContent>,
         cache: Arc<BranchCache>,
@@ -96,7 +96,7 @@ impl Drivers {
     }
 
     /// Adds a zone to the file system, with the offline changes that this node has of it.
-    pub fn attach(&self, joined: &Arc<JoinedZone>) -> Result<()> {
+    pub(crate) fn attach(&self, joined: &Arc<JoinedZone>) -> Result<()> {
         let members = joined.zone().group().status().membership.members;
         let member = Member {
             id: joined.member().0,
@@ -117,7 +117,7 @@ impl Drivers {
     }
 
     /// Removes a zone from the file system. Its offline changes stay on disk.
-    pub fn detach(&self, index: ZoneIndex) -> Result<()> {
+    pub(crate) fn detach(&self, index: ZoneIndex) -> Result<()> {
         let detached = self.engine.fs.router().detach(index);
         let slot = self.slots.lock().remove(&index);
         drop(slot);
@@ -129,7 +129,7 @@ impl Drivers {
     }
 
     /// Allows background work.
-    pub fn start(&self) -> Result<()> {
+    pub(crate) fn start(&self) -> Result<()> {
         self.supervisor.lock().get_or_insert(None);
         self.supervise()
     }
@@ -161,7 +161,7 @@ impl Drivers {
     }
 
     /// Ends background work. Zones that are offline stay so.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.supervisor.lock().take();
         let threads: Vec<_> = self.slots.lock().values_mut().map(|slot| slot.threads.take()).collect();
         drop(threads);

@@ -35,7 +35,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1300);
 
 /// Whether this node works offline in a zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct OfflineStatus {
     /// Whether it can go offline.
     pub is_ready: bool,

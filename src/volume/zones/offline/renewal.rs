@@ -20,7 +20,7 @@ const MAX_SETTLED_INTERVAL: Duration = Duration::from_secs(600);
 /// How long a member must have been online to remove another's base. Others may have been away just as long.
 const EXPIRY_GRACE: Duration = Duration::from_secs(3600);
 
-pub struct Renewal {
+pub(crate) struct Renewal {
     online_since: Instant,
     /// The number of applied entries, and when it last changed.
     applied: (u64, Instant),
@@ -30,12 +30,12 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    pub fn new() -> Renewal {
+    pub(crate) fn new() -> Renewal {
         Renewal { online_since: Instant::now(), applied: (0, Instant::now()), examined: None, held: None }
     }
 
     /// Gives a member a base with the current state.
-    pub fn now(member: &Member) -> Result<()> {
+    pub(super) fn now(member: &Member) -> Result<()> {
         if read(&*member.shared, |state| {
             base::all(state)?.last().map_or(Ok(true), |last| base::is_outdated(state, last))
         })? {
@@ -45,20 +45,20 @@ impl Renewal {
     }
 
     /// Whether the last change of the zone is so long ago that only time can make a new base due.
-    pub fn is_settled(&self, applied: u64) -> bool {
+    pub(super) fn is_settled(&self, applied: u64) -> bool {
         let (seen, changed_at) = self.applied;
         let since = self.held.map_or(changed_at, |(_, held_since)| held_since.max(changed_at));
         applied == seen && self.examined.is_some_and(|at| at >= since + MIN_AGE + BUSY_INTERVAL)
     }
 
     /// How long the bases of a settled zone can go unexamined.
-    pub fn settled_interval(member: &Member) -> Duration {
+    pub(super) fn settled_interval(member: &Member) -> Duration {
         let Ok(retention) = base::retention(&*member.shared) else { return IDLE_INTERVAL };
         (base::max_age(retention) / 10).clamp(IDLE_INTERVAL, MAX_SETTLED_INTERVAL)
     }
 
     /// Does what is due. Returns whether it has examined the bases.
-    pub fn tick(&mut self, member: &Member, applied: u64, is_eventual: bool) -> Result<bool> {
+    pub(super) fn tick(&mut self, member: &Member, applied: u64, is_eventual: bool) -> Result<bool> {
         if applied != self.applied.0 {
             self.applied = (applied, Instant::now());
         }

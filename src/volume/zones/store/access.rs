@@ -21,7 +21,7 @@ use crate::volume::backup::repository;
 use crate::volume::backup::retention::UNKNOWN_IDS;
 
 /// How often a store that works is checked.
-pub const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a store that fails is checked.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A check that fails sooner than this was refused, and has not timed out.
@@ -29,7 +29,7 @@ const REFUSAL_TIME: Duration = Duration::from_secs(2);
 
 /// Why this node cannot use a store that it has approved.
 #[derive(Clone, PartialEq, Eq)]
-pub enum Problem {
+pub(crate) enum Problem {
     /// A restored or recovered zone has taken it over.
     Fenced,
     Failed(Error),
@@ -38,7 +38,7 @@ pub enum Problem {
 }
 
 impl Problem {
-    pub fn to_error(&self) -> Error {
+    pub(super) fn to_error(&self) -> Error {
         match self {
             Problem::Fenced => Error::Unavailable("a restored or recovered copy of the zone has taken it over".into()),
             Problem::Failed(error) | Problem::Slow(error) => error.clone(),
@@ -48,7 +48,7 @@ impl Problem {
 
 /// The connections of one zone.
 #[derive(Default)]
-pub struct Access {
+pub(crate) struct Access {
     /// `None` for a store that is not approved.
     buckets: Mutex<BTreeMap<Generation, Result<Option<Arc<Bucket>>>>>,
     problems: Mutex<BTreeMap<Generation, Problem>>,
@@ -65,16 +65,16 @@ struct Check {
 }
 
 impl Access {
-    pub fn problem(&self, generation: Generation) -> Option<Problem> {
+    pub(super) fn problem(&self, generation: Generation) -> Option<Problem> {
         self.problems.lock().get(&generation).cloned()
     }
 
-    pub fn missing_key(&self) -> Option<Error> {
+    pub(super) fn missing_key(&self) -> Option<Error> {
         self.missing_key.lock().clone()
     }
 
     /// Takes note of a request's error. A store that is down is then avoided until a check passes.
-    pub fn note(&self, generation: Generation, error: &Error) {
+    pub(super) fn note(&self, generation: Generation, error: &Error) {
         if matches!(error, Error::Unavailable(_)) && !is_archived(error) {
             let mut problems = self.problems.lock();
             if matches!(problems.get(&generation), None | Some(Problem::Slow(_))) {
@@ -86,7 +86,7 @@ impl Access {
     }
 
     /// Drops the connections, after the approvals have changed.
-    pub fn reset(&self) {
+    pub(super) fn reset(&self) {
         let mut last_check = self.last_check.lock();
         self.buckets.lock().clear();
         self.problems.lock().clear();
@@ -99,19 +99,19 @@ impl Access {
         matches!(self.problem(generation), None | Some(Problem::Slow(_)))
     }
 
-    pub fn request_check(&self) {
+    pub(super) fn request_check(&self) {
         self.is_check_wanted.store(true, Ordering::Relaxed);
     }
 
     /// Whether the next check must not wait for [`CHECK_INTERVAL`].
-    pub fn is_check_urgent(&self) -> bool {
+    pub(super) fn is_check_urgent(&self) -> bool {
         self.is_check_wanted.load(Ordering::Relaxed)
             || self.problems.lock().values().any(|problem| *problem != Problem::Fenced)
     }
 }
 
 /// Returns the connection to a store, if this node has approved it. Sends no request.
-pub fn connection(store: &ZoneStore, generation: Generation) -> Result<Option<Arc<Bucket>>> {
+pub(super) fn connection(store: &ZoneStore, generation: Generation) -> Result<Option<Arc<Bucket>>> {
     let connect = || -> CodedResult<Option<Arc<Bucket>>> {
         let setting = store.setting()?;
         let Some(address) = setting.addresses().find(|address| address.generation == generation) else {
@@ -131,7 +131,7 @@ pub fn connection(store: &ZoneStore, generation: Generation) -> Result<Option<Ar
 }
 
 /// Sends requests to a store, and takes note if it is down.
-pub fn with_bucket<T>(
+pub(super) fn with_bucket<T>(
     store: &ZoneStore,
     generation: Generation,
     requests: impl FnOnce(&Bucket) -> Result<T>,
@@ -141,19 +141,19 @@ pub fn with_bucket<T>(
 }
 
 /// What this node's requests to the current store have shown.
-pub fn observed(store: &ZoneStore) -> Result<Observed> {
+pub(super) fn observed(store: &ZoneStore) -> Result<Observed> {
     Ok(match connection(store, store.setting()?.current.generation) {
         Ok(Some(bucket)) => bucket.objects.observed(),
         Ok(None) | Err(_) => Observed::default(),
     })
 }
 
-pub fn not_approved() -> Error {
+pub(super) fn not_approved() -> Error {
     Error::Unavailable("this member has no access to the zone's store".into())
 }
 
 /// Whether this node can write to the current store, as far as it knows.
-pub fn is_usable(store: &ZoneStore) -> Result<bool> {
+pub(super) fn is_usable(store: &ZoneStore) -> Result<bool> {
     if pending_token(store)?.is_some() {
         return Ok(false);
     }
@@ -162,12 +162,12 @@ pub fn is_usable(store: &ZoneStore) -> Result<bool> {
 }
 
 /// Checks the stores, and tells the other members which of them this node can use.
-pub fn check(store: &ZoneStore) -> Result<()> {
+pub(super) fn check(store: &ZoneStore) -> Result<()> {
     check_unless_within(store, Duration::ZERO)
 }
 
 /// Runs [`check`] if it is time, or the zone's setting has changed.
-pub fn check_if_due(store: &ZoneStore) -> Result<()> {
+pub(super) fn check_if_due(store: &ZoneStore) -> Result<()> {
     check_unless_within(store, if store.access.is_check_urgent() { RETRY_INTERVAL } else { CHECK_INTERVAL })
 }
 

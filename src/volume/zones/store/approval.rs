@@ -38,18 +38,18 @@ pub struct StoreApproval {
 }
 
 /// The approved stores of one zone. Each has its generation as its id.
-pub struct Approvals(StoreList);
+pub(crate) struct Approvals(StoreList);
 
 impl Approvals {
-    pub fn load(resources: &Resources, joined: &JoinedZone) -> CodedResult<Approvals> {
+    pub(super) fn load(resources: &Resources, joined: &JoinedZone) -> CodedResult<Approvals> {
         Ok(Approvals(StoreList::load(&resources.dir.join("zones").join(joined.index().to_string()))?))
     }
 
-    pub fn locations(&self) -> impl Iterator<Item = &StoreLocation> {
+    pub(super) fn locations(&self) -> impl Iterator<Item = &StoreLocation> {
         self.0.stores().iter().map(|store| &store.place)
     }
 
-    pub fn find(&self, address: &Address) -> Option<StoreLocation> {
+    pub(super) fn find(&self, address: &Address) -> Option<StoreLocation> {
         let store = self.0.stores().iter().find(|store| store.id.0 == u16::from(address.generation.0))?;
         // Members may reach one service at different addresses.
         let own = Address {
@@ -60,14 +60,14 @@ impl Approvals {
         (own == *address).then(|| store.place.clone())
     }
 
-    pub fn add(&mut self, generation: Generation, place: StoreLocation) -> CodedResult<()> {
+    pub(super) fn add(&mut self, generation: Generation, place: StoreLocation) -> CodedResult<()> {
         let id = StoreId(generation.0.into());
         self.0.remove(id)?;
         let name = generation.0.to_string();
         Ok(self.0.add(NamedStore { id, name, place, fsync: FsyncLevel::Store, limits: StoreLimits::default() })?)
     }
 
-    pub fn clear(&mut self) -> CodedResult<()> {
+    pub(super) fn clear(&mut self) -> CodedResult<()> {
         for store in self.0.stores().to_vec() {
             self.0.remove(store.id)?;
         }
@@ -76,7 +76,7 @@ impl Approvals {
 }
 
 /// The endpoint that the daemon's settings or environment name for a store that has none of its own.
-pub fn configured_endpoint(resources: &Resources, url: &StoreUrl) -> Option<String> {
+pub(super) fn configured_endpoint(resources: &Resources, url: &StoreUrl) -> Option<String> {
     if url.provider != Provider::S3 {
         return None;
     }
@@ -85,7 +85,7 @@ pub fn configured_endpoint(resources: &Resources, url: &StoreUrl) -> Option<Stri
 }
 
 /// The address under which the other members find a location.
-pub fn address_of(location: &StoreLocation, generation: Generation) -> Address {
+pub(super) fn address_of(location: &StoreLocation, generation: Generation) -> Address {
     Address {
         generation,
         url: location.url.to_string(),
@@ -97,7 +97,7 @@ pub fn address_of(location: &StoreLocation, generation: Generation) -> Address {
 }
 
 /// Approves one of a zone's stores. `in_use` are the volume's own stores.
-pub fn approve(store: &ZoneStore, approval: &StoreApproval, in_use: &[StoreLocation]) -> CodedResult<()> {
+pub(super) fn approve(store: &ZoneStore, approval: &StoreApproval, in_use: &[StoreLocation]) -> CodedResult<()> {
     let setting = store.setting()?;
     let wanted = approval.url.as_ref().map(StoreUrl::to_string);
     let Some(address) =
@@ -141,7 +141,7 @@ pub fn approve(store: &ZoneStore, approval: &StoreApproval, in_use: &[StoreLocat
 }
 
 /// Approves the zone's new store, if an earlier one at the same endpoint is approved.
-pub fn follow_move(store: &ZoneStore, setting: &Setting) -> CodedResult<()> {
+pub(super) fn follow_move(store: &ZoneStore, setting: &Setting) -> CodedResult<()> {
     let address = &setting.current;
     let approvals = Approvals::load(&store.resources, &store.joined)?;
     let url = url_of(address)?;

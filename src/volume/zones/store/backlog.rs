@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// This node's backlog in one zone.
 #[derive(Default)]
-pub struct Backlog {
+pub(crate) struct Backlog {
     /// The bytes that may be written before the backlog is measured again.
     credit: Mutex<u64>,
     /// Shared by the writes that find the disk full, so that a stall is not waited out by each of them.
@@ -38,7 +38,7 @@ struct OnDisk {
 
 /// The most that this node may have waiting. The backlogs of all members fit into half of the smallest disk, since any
 /// member may get the replicas.
-pub fn limit_bytes(store: &ZoneStore) -> Result<u64> {
+pub(super) fn limit_bytes(store: &ZoneStore) -> Result<u64> {
     let content = &store.resources.content;
     let mut disks = Vec::new();
     MEMBERS.for_each(store.zone(), |_, member| disks.push(member.disk_bytes))?;
@@ -48,7 +48,7 @@ pub fn limit_bytes(store: &ZoneStore) -> Result<u64> {
 }
 
 /// What this node has written since the zone has had a store, and is not uploaded yet.
-pub fn own_bytes(store: &ZoneStore) -> Result<u64> {
+pub(super) fn own_bytes(store: &ZoneStore) -> Result<u64> {
     let staging = store.resources.staging()?;
     let own = store
         .pending()?
@@ -58,7 +58,7 @@ pub fn own_bytes(store: &ZoneStore) -> Result<u64> {
 }
 
 /// Waits until `len` more bytes fit. Fails with [`Error::NoSpace`] if uploads have stopped, unless writes are to wait.
-pub fn admit(store: &ZoneStore, len: u64) -> Result<()> {
+pub(super) fn admit(store: &ZoneStore, len: u64) -> Result<()> {
     let mut progress = upload::Progress::start();
     loop {
         let mut credit = store.backlog.credit.lock();
@@ -89,7 +89,7 @@ pub fn admit(store: &ZoneStore, len: u64) -> Result<()> {
 }
 
 /// For a node whose disk is full: hurries the uploads, and returns what they would free on it, in its own blobs and in replicas.
-pub fn hurry_for_space(store: &ZoneStore) -> Result<ZoneBacklog> {
+pub(super) fn hurry_for_space(store: &ZoneStore) -> Result<ZoneBacklog> {
     // Read first, so that a write that commits right now shows up in one or the other.
     let buffered_bytes = store.zone().buffered_bytes();
     let replicas = store.members.replica_sizes();

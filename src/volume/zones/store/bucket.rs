@@ -18,27 +18,27 @@ use crate::volume::backup::repository::BackupRepository;
 use crate::volume::data_dir::random_u64;
 
 /// The owner that a store's claim names is this, followed by the zone's id.
-pub const OWNER_PREFIX: &str = "zone-";
+pub(super) const OWNER_PREFIX: &str = "zone-";
 
 /// The claim that a connection needs in the store in order to write or delete.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct Claim {
+pub(crate) struct Claim {
     owner: String,
     token: String,
 }
 
 impl Claim {
-    pub fn of(joined: &JoinedZone, token: &str) -> Claim {
+    pub(crate) fn of(joined: &JoinedZone, token: &str) -> Claim {
         Claim { owner: format!("{OWNER_PREFIX}{}", joined.id()), token: token.to_owned() }
     }
 
-    pub fn owner(&self) -> &str {
+    pub(super) fn owner(&self) -> &str {
         &self.owner
     }
 }
 
 /// The requests that concern a store as a whole.
-pub trait Ownership: Send + Sync {
+pub(crate) trait Ownership: Send + Sync {
     /// The owner that the store's claim names.
     fn owner(&self) -> Result<Option<String>>;
 
@@ -53,7 +53,7 @@ pub trait Ownership: Send + Sync {
 }
 
 /// A store, with its compression and encryption but without a cache.
-pub struct Bucket {
+pub(crate) struct Bucket {
     pub claim: Claim,
     pub ownership: Arc<dyn Ownership>,
     pub client: Arc<dyn StoreClient>,
@@ -66,7 +66,7 @@ pub struct Bucket {
 impl Bucket {
     /// Loads the keys and creates the clients. Sends no request. Without a choice of `fencing`, the store's claim decides.
     #[cfg(feature = "cloud")]
-    pub fn connect(
+    pub(super) fn connect(
         resources: &Resources,
         location: &StoreLocation,
         claim: Claim,
@@ -94,12 +94,12 @@ impl Bucket {
     }
 
     #[cfg(not(feature = "cloud"))]
-    pub fn connect(_: &Resources, location: &StoreLocation, _: Claim, _: Option<bool>) -> CodedResult<Bucket> {
+    pub(super) fn connect(_: &Resources, location: &StoreLocation, _: Claim, _: Option<bool>) -> CodedResult<Bucket> {
         Err(crate::error::Error::missing_feature(location.url.to_string(), "a store", "cloud").into())
     }
 
     /// Lists the backups and the objects, with their lengths where the listing shows them.
-    pub fn list(&self) -> Result<BTreeMap<BlobId, Option<u64>>> {
+    pub(crate) fn list(&self) -> Result<BTreeMap<BlobId, Option<u64>>> {
         list_objects(&*self.objects)
     }
 }
@@ -124,16 +124,16 @@ impl Ownership for nexus_drivers::object_store::CloudStore {
 }
 
 /// Returns a random fencing token.
-pub fn new_token() -> Result<String> {
+pub(super) fn new_token() -> Result<String> {
     Ok(format!("{:016x}{:016x}", random()?, random()?))
 }
 
-pub fn random() -> Result<u64> {
+pub(super) fn random() -> Result<u64> {
     random_u64().map_err(|error| Error::from_io("read random numbers", &error))
 }
 
 /// An object that is uploaded from memory.
-pub struct ObjectSource<'a> {
+pub(crate) struct ObjectSource<'a> {
     len: u64,
     left: Bytes,
     /// A copy that the cache may take.
@@ -141,7 +141,7 @@ pub struct ObjectSource<'a> {
 }
 
 impl<'a> ObjectSource<'a> {
-    pub fn new(bytes: Bytes, file: Option<&'a Path>) -> ObjectSource<'a> {
+    pub(crate) fn new(bytes: Bytes, file: Option<&'a Path>) -> ObjectSource<'a> {
         ObjectSource { len: bytes.len() as u64, left: bytes, file }
     }
 }

@@ -20,7 +20,7 @@ const BATCH_OBJECTS: usize = 1000;
 
 /// Whether to wait for what other members may be doing.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Urgency {
+pub(crate) enum Urgency {
     Routine,
     /// A user has asked for it.
     Now,
@@ -28,13 +28,13 @@ pub enum Urgency {
 
 /// Remembers the last pass. A new object looks dead until its extents have moved in, so it takes two passes to go.
 #[derive(Default)]
-pub struct Collector {
+pub(crate) struct Collector {
     candidates: BTreeSet<BlobId>,
 }
 
 impl Collector {
     /// Retires dead objects, and compacts sparse and small ones. Returns whether there were any.
-    pub fn pass(&mut self, store: &ZoneStore, urgency: Urgency) -> Result<bool> {
+    pub(super) fn pass(&mut self, store: &ZoneStore, urgency: Urgency) -> Result<bool> {
         let mut damaged = BTreeSet::new();
         DAMAGED.for_each(store.zone(), |id, _| damaged.extend([BlobId(id)]))?;
         // An archived object would be tried again in each pass, and keep `gc` from ending.
@@ -73,7 +73,7 @@ impl Collector {
 
 /// Retires the objects of the newest backup that no file uses any more, so that the next one does not count as needing them.
 /// Returns whether that would let any object go.
-pub fn retire_dead(store: &ZoneStore) -> Result<bool> {
+pub(super) fn retire_dead(store: &ZoneStore) -> Result<bool> {
     let newest = backup::newest(store)?.unwrap_or(0);
     let next_id = store.read(|state| DETAILS.get(state, newest))?.map_or(0, |details| details.next_id);
     let _no_uploads = store.uploads.exclusive.lock();
@@ -87,7 +87,7 @@ pub fn retire_dead(store: &ZoneStore) -> Result<bool> {
 }
 
 /// Lists the objects that were retired before the backup `newest`, and that no kept backup or offline branch needs.
-pub fn unneeded(store: &ZoneStore, retention: &Retention, newest: u64) -> Result<BTreeMap<BlobId, Retired>> {
+pub(super) fn unneeded(store: &ZoneStore, retention: &Retention, newest: u64) -> Result<BTreeMap<BlobId, Retired>> {
     let horizon = newest.min(store.read(offline_horizon)?);
     let mut found = BTreeMap::new();
     RETIRED.for_each(store.zone(), |id, retired| {
@@ -114,7 +114,7 @@ fn offline_horizon(state: &dyn MetaRead) -> Result<u64> {
 /// were any.
 ///
 /// Both decisions are committed and final, so it does no harm if this node acts on them long after it was deposed.
-pub fn delete_expired(store: &ZoneStore) -> Result<Option<u64>> {
+pub(super) fn delete_expired(store: &ZoneStore) -> Result<Option<u64>> {
     let generation = store.setting()?.current.generation;
     // First, so that the history has every backup up to it.
     let newest = backup::newest(store)?.unwrap_or(0);
@@ -147,7 +147,7 @@ pub fn delete_expired(store: &ZoneStore) -> Result<Option<u64>> {
 }
 
 /// Retires the objects in a listing that the zone has no record of: abandoned uploads, and those of a fenced zone.
-pub fn sweep(store: &ZoneStore, listing: &BTreeMap<BlobId, Option<u64>>) -> Result<()> {
+pub(super) fn sweep(store: &ZoneStore, listing: &BTreeMap<BlobId, Option<u64>>) -> Result<()> {
     store.zone().confirm_quorum()?;
     let mut unknown = BTreeMap::new();
     for (id, len) in listing.range(store.ids.clone()) {

@@ -25,7 +25,7 @@ use crate::volume::backup::verdict::{Findings, Verdict};
 use crate::volume::zones::backup::kept::KEEP_TIME;
 
 /// By the backup's number. Those of earlier releases have none.
-pub const DETAILS: Numbered<Details> = Numbered::at("store/backup-details/");
+pub(super) const DETAILS: Numbered<Details> = Numbered::at("store/backup-details/");
 /// What checks have found, for all members.
 const FINDINGS: Single<Findings> = Single::at("store/findings");
 /// [`DEFAULT_KEEP`], or an encoded [`KeepPolicy`].
@@ -43,7 +43,7 @@ const MAX_DRIFT_S: u64 = 60;
 
 /// What a backup's own record lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Details {
+pub(crate) struct Details {
     pub moment: Moment,
     /// The counter of the first object that it cannot need.
     pub next_id: u64,
@@ -76,7 +76,7 @@ struct State {
 }
 
 /// The kept backups as of now, or as of a backup that is about to be stored.
-pub struct History {
+pub(crate) struct History {
     pub retention: Retention,
     pub exceptions: Exceptions,
     pub findings: Findings,
@@ -86,7 +86,7 @@ pub struct History {
 
 impl History {
     /// Reads the backups with numbers below `end`.
-    pub fn read(store: &ZoneStore, end: u64) -> Result<History> {
+    pub(super) fn read(store: &ZoneStore, end: u64) -> Result<History> {
         let State { mut exceptions, takeover } = store.read(|state| STATE.get(state))?.unwrap_or_default();
         exceptions.expire(0..store.read(|state| HORIZON.get(state))?.unwrap_or(0));
         let mut backups = BTreeMap::new();
@@ -126,13 +126,13 @@ impl History {
     }
 
     /// The number of the newest backup in the store of a generation, or 0 if there is none.
-    pub fn newest(&self, current: Generation) -> u64 {
+    pub(super) fn newest(&self, current: Generation) -> u64 {
         let is_stored = |record: &Backup| matches!(record, Backup::Stored { generation, .. } if *generation == current);
         self.records.iter().rfind(|(_, record)| is_stored(record)).map_or(0, |(number, _)| *number)
     }
 
     /// What the store of a generation must have.
-    pub fn expected(&self, current: Generation) -> Expected {
+    pub(super) fn expected(&self, current: Generation) -> Expected {
         let mut expected = Expected { kept: Vec::new(), spans: Vec::new(), newest_chain: Vec::new() };
         for (&number, record) in &self.records {
             let Backup::Stored { generation, is_full, .. } = *record else { continue };
@@ -152,14 +152,14 @@ impl History {
     }
 
     /// Adds the next backup, and expires the others.
-    pub fn add(&mut self, number: u64, details: Details, policy: &KeepPolicy) {
+    pub(super) fn add(&mut self, number: u64, details: Details, policy: &KeepPolicy) {
         self.retention.push(details.kept(number, number), details.moment.elapsed_ms);
         self.exceptions.note(number, details.time_s(number), details.is_complete);
         self.expire(policy, details.moment.elapsed_ms, |_, _| {});
     }
 
     /// Expires what `policy` does not keep. `further` may expire more, except the protected backups that it is given.
-    pub fn expire(
+    pub(super) fn expire(
         &mut self,
         policy: &KeepPolicy,
         elapsed_ms: u64,
@@ -183,7 +183,7 @@ impl History {
     }
 
     /// Puts what other machines need to know of the kept backups into the header of the next one.
-    pub fn describe_in(&self, store: &ZoneStore, header: &mut Header) -> Result<()> {
+    pub(super) fn describe_in(&self, store: &ZoneStore, header: &mut Header) -> Result<()> {
         header
             .files
             .extend(store.read(|state| KEEP.get(state))?.map(|keep| (KEEP_ENTRY.to_owned(), keep.into_bytes())));
@@ -192,7 +192,7 @@ impl History {
     }
 
     /// Makes the expiries final. A backup that names them must be in the store.
-    pub fn commit(&self, store: &ZoneStore) -> Result<()> {
+    pub(super) fn commit(&self, store: &ZoneStore) -> Result<()> {
         let planned = self.retention.takeover;
         store.update(&STATE, |old| {
             let mut state = old.unwrap_or_default();
@@ -210,12 +210,12 @@ impl History {
 }
 
 /// The findings as they are recorded. Only those of a [`History`] say which backups a loss affects.
-pub fn findings(store: &ZoneStore) -> Result<Findings> {
+pub(super) fn findings(store: &ZoneStore) -> Result<Findings> {
     Ok(store.read(|state| FINDINGS.get(state))?.unwrap_or_default())
 }
 
 /// Changes the findings for all members. Returns whether they differ from before.
-pub fn update_findings(store: &ZoneStore, change: impl Fn(&mut Findings, &Retention)) -> Result<bool> {
+pub(super) fn update_findings(store: &ZoneStore, change: impl Fn(&mut Findings, &Retention)) -> Result<bool> {
     let retention = History::read(store, u64::MAX)?.retention;
     let before = findings(store)?;
     // One record stands for all backups of the previous owner.
@@ -235,13 +235,13 @@ pub fn update_findings(store: &ZoneStore, change: impl Fn(&mut Findings, &Retent
 }
 
 /// Which backups the zone keeps.
-pub struct Keep {
+pub(crate) struct Keep {
     pub policy: KeepPolicy,
     /// Whether no user has chosen that. It is not known of a zone that an earlier release has given its store.
     pub is_default: bool,
 }
 
-pub fn keep(store: &ZoneStore) -> Result<Keep> {
+pub(super) fn keep(store: &ZoneStore) -> Result<Keep> {
     let keep_s = store.setting()?.keep_s;
     let record = store.read(|state| KEEP.get(state))?.unwrap_or_default();
     let policy = KeepPolicy::decode(&record).filter(|policy| policy.keep_seconds() == keep_s);
@@ -250,7 +250,7 @@ pub fn keep(store: &ZoneStore) -> Result<Keep> {
 }
 
 /// Records the user's choice, or with `None` that a new store has the default.
-pub fn set_keep(store: &ZoneStore, policy: Option<&KeepPolicy>) -> Result<()> {
+pub(super) fn set_keep(store: &ZoneStore, policy: Option<&KeepPolicy>) -> Result<()> {
     store.update(&KEEP, |_| Ok(policy.map_or(DEFAULT_KEEP.to_owned(), KeepPolicy::encode)))?;
     let Some(policy) = policy else { return Ok(()) };
     let set = store.update(&SETTING, |old| Ok(Setting { keep_s: policy.keep_seconds(), ..old.ok_or(Error::NoStore)? }));
@@ -258,7 +258,7 @@ pub fn set_keep(store: &ZoneStore, policy: Option<&KeepPolicy>) -> Result<()> {
 }
 
 /// Gives a restored zone the setting of the newest backup, so that an earlier one brings no shorter time back.
-pub fn restore_keep(store: &ZoneStore, header: &Header) -> Result<()> {
+pub(super) fn restore_keep(store: &ZoneStore, header: &Header) -> Result<()> {
     let entry = header.files.iter().find(|(name, _)| name == KEEP_ENTRY);
     let record = entry.map(|(_, bytes)| String::from_utf8_lossy(bytes).into_owned()).unwrap_or_default();
     let keep_s = Manifest::of(header)?.setting.keep_s;
@@ -267,13 +267,13 @@ pub fn restore_keep(store: &ZoneStore, header: &Header) -> Result<()> {
 }
 
 /// The time by which backups age, without a request.
-pub fn elapsed_ms(store: &ZoneStore) -> Result<u64> {
+pub(super) fn elapsed_ms(store: &ZoneStore) -> Result<u64> {
     resume_clock(store)?;
     Ok(store.clock.estimate().unwrap_or_default().elapsed_ms)
 }
 
 /// Reads the clock of the zone's backups.
-pub fn now(store: &ZoneStore) -> Result<Moment> {
+pub(super) fn now(store: &ZoneStore) -> Result<Moment> {
     access::with_bucket(store, store.setting()?.current.generation, |bucket| now_at(store, &*bucket.client))
 }
 
@@ -290,12 +290,12 @@ fn resume_clock(store: &ZoneStore) -> Result<()> {
 }
 
 /// The Unix time of a backup.
-pub fn time_s(store: &ZoneStore, number: u64) -> Result<u64> {
+pub(super) fn time_s(store: &ZoneStore, number: u64) -> Result<u64> {
     Ok(store.read(|state| DETAILS.get(state, number))?.map_or(number, |details| details.time_s(number)))
 }
 
 /// Makes the zone keep all that the store's previous owner had. Its own objects begin at the counter `first_id`.
-pub fn inherit(store: &ZoneStore, client: &dyn StoreClient, listing: &Listing, first_id: u64) -> Result<()> {
+pub(super) fn inherit(store: &ZoneStore, client: &dyn StoreClient, listing: &Listing, first_id: u64) -> Result<()> {
     let moment = now_at(store, client)?;
     let last_backup = listing.newest().max(store.read(records::last_backup)?) + 1;
     store.zone().propose(&BACKUPS.swap(last_backup, None, Some(&Backup::Begun))?)?;
@@ -311,14 +311,14 @@ pub fn inherit(store: &ZoneStore, client: &dyn StoreClient, listing: &Listing, f
 }
 
 /// How much longer the previous owner can take the store back.
-pub fn takeover_time_left(store: &ZoneStore) -> Result<Option<Duration>> {
+pub(super) fn takeover_time_left(store: &ZoneStore) -> Result<Option<Duration>> {
     let elapsed_ms = elapsed_ms(store)?;
     let takeover = store.read(|state| STATE.get(state))?.and_then(|state| state.takeover);
     Ok(takeover.and_then(|takeover| takeover.time_left(elapsed_ms)))
 }
 
 /// Gives up what was kept for the store's previous owner.
-pub fn end_takeover(store: &ZoneStore) -> Result<()> {
+pub(super) fn end_takeover(store: &ZoneStore) -> Result<()> {
     if takeover_time_left(store)?.is_none() {
         return Ok(());
     }

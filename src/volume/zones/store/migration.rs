@@ -17,7 +17,7 @@ use super::{access, backup, bucket, reader, upload, verify};
 const STEP_OBJECTS: usize = 64;
 
 /// The objects that are not retired and are in an earlier store, with their lengths.
-pub fn remaining(store: &ZoneStore) -> Result<BTreeMap<BlobId, u64>> {
+pub(super) fn remaining(store: &ZoneStore) -> Result<BTreeMap<BlobId, u64>> {
     let setting = store.setting()?;
     let mut found = BTreeMap::new();
     if !setting.earlier.is_empty() {
@@ -34,7 +34,7 @@ pub fn remaining(store: &ZoneStore) -> Result<BTreeMap<BlobId, u64>> {
 }
 
 /// Copies objects until `deadline`. Returns whether all are in the current store.
-pub fn advance(store: &ZoneStore, deadline: Instant) -> Result<bool> {
+pub(super) fn advance(store: &ZoneStore, deadline: Instant) -> Result<bool> {
     let objects = Vec::from_iter(remaining(store)?.into_keys());
     for step in objects.chunks(STEP_OBJECTS) {
         let taken = Mutex::new(Vec::new());
@@ -54,7 +54,7 @@ pub fn advance(store: &ZoneStore, deadline: Instant) -> Result<bool> {
 }
 
 /// Forgets the earlier stores once the current one has a backup, which is made only after all objects.
-pub fn finish(store: &ZoneStore) -> Result<()> {
+pub(super) fn finish(store: &ZoneStore) -> Result<()> {
     let setting = store.setting()?;
     if !setting.earlier.is_empty() && backup::newest(store)?.is_some() {
         store.try_commit(&SETTING.swap(Some(&setting), &Setting { earlier: Vec::new(), ..setting.clone() })?)?;

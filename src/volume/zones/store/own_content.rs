@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The uploads from this node's blobs.
 #[derive(Default)]
-pub struct OwnContent {
+pub(crate) struct OwnContent {
     /// What has been fetched of each blob that exists, or that has something left to fetch.
     fetched: BTreeMap<BlobId, Forwards>,
     /// The id above all blobs that had been uploaded from at the last look.
@@ -32,7 +32,7 @@ pub struct OwnContent {
 
 impl OwnContent {
     /// Fetches what other members have uploaded since the last look.
-    pub fn follow_uploads(&mut self, store: &ZoneStore) -> Result<()> {
+    pub(super) fn follow_uploads(&mut self, store: &ZoneStore) -> Result<()> {
         if store.zone().settings().get().mode != ZoneMode::Eventual {
             *self = OwnContent::default();
             return Ok(());

@@ -18,7 +18,7 @@ use super::zone_store::ZoneStore;
 use crate::volume::backup::repository::is_damage;
 
 /// Fills `out` from an object, through the cache.
-pub fn read(store: &ZoneStore, id: BlobId, offset: u64, out: &mut [u8]) -> Result<()> {
+pub(super) fn read(store: &ZoneStore, id: BlobId, offset: u64, out: &mut [u8]) -> Result<()> {
     let object = store.object(id)?;
     let wanted = offset..offset.saturating_add(out.len() as u64);
     let frames = object.frames(&wanted)?;
@@ -71,7 +71,7 @@ fn is_obsolete(store: &ZoneStore, id: BlobId) -> Result<bool> {
 }
 
 /// Reads a range for another member.
-pub fn serve(store: &ZoneStore, range: BlobRange) -> Result<Bytes> {
+pub(super) fn serve(store: &ZoneStore, range: BlobRange) -> Result<Bytes> {
     let id = range.blob;
     let object = store.object(id)?;
     let wanted = range.offset..range.offset.saturating_add(range.len);
@@ -93,7 +93,7 @@ pub fn serve(store: &ZoneStore, range: BlobRange) -> Result<Bytes> {
 }
 
 /// Reads a whole object from this node's cache or another member's, without a request to the store.
-pub fn from_caches(store: &ZoneStore, id: BlobId, object: &Object) -> Option<Vec<u8>> {
+pub(super) fn from_caches(store: &ZoneStore, id: BlobId, object: &Object) -> Option<Vec<u8>> {
     let here = serve(store, BlobRange { blob: id, offset: 0, len: object.len, at_hand: true });
     let reply = here.or_else(|_| wait(store.members.fetch_object(id, 0..object.len, true)));
     intact(object, &(0..object.len), reply).ok()?.map(Vec::from)
@@ -160,7 +160,7 @@ async fn fetch(store: &ZoneStore, id: BlobId, range: Range<u64>, priority: Prior
 }
 
 /// The objects of all zones as one store, so that they share one cache. An object's id names its zone.
-pub struct AllObjects(pub Weak<Registry>);
+pub(crate) struct AllObjects(pub Weak<Registry>);
 
 impl AllObjects {
     fn store_of(&self, id: BlobId) -> Result<Arc<ZoneStore>> {

@@ -39,7 +39,7 @@ const MAINTENANCE_GAP: Duration = Duration::from_millis(300);
 const MAX_STARTS: usize = 16;
 
 /// The stores of a node's zones.
-pub struct Registry {
+pub(crate) struct Registry {
     pub resources: Arc<Resources>,
     node: RwLock<Weak<ZoneNode>>,
     volume_backups: OnceLock<Weak<ZoneBackups>>,
@@ -49,7 +49,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    pub fn new(parts: VolumeParts<'_>) -> Arc<Registry> {
+    pub(crate) fn new(parts: VolumeParts<'_>) -> Arc<Registry> {
         Arc::new_cyclic(|this| Registry {
             resources: Arc::new(Resources::new(parts, Arc::new(reader::AllObjects(this.clone())))),
             node: RwLock::default(),
@@ -60,7 +60,7 @@ impl Registry {
     }
 
     /// Follows the zones of `node` from now on.
-    pub fn attach(self: &Arc<Self>, node: &Arc<ZoneNode>) {
+    pub(crate) fn attach(self: &Arc<Self>, node: &Arc<ZoneNode>) {
         *self.node.write() = Arc::downgrade(node);
         let weak = Arc::downgrade(self);
         self.resources.content.set_zone_backlog_counter(Box::new(move || {
@@ -76,7 +76,7 @@ impl Registry {
     }
 
     /// Lets go of the zones, which are about to close.
-    pub fn detach(&self) {
+    pub(crate) fn detach(&self) {
         *self.node.write() = Weak::new();
         self.stores.write().clear();
     }
@@ -100,7 +100,7 @@ impl Registry {
         Ok(())
     }
 
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         let thread = self.thread.lock().take();
         drop(thread);
     }
@@ -112,18 +112,18 @@ impl Registry {
         zones
     }
 
-    pub fn all(&self) -> Vec<Arc<ZoneStore>> {
+    pub(super) fn all(&self) -> Vec<Arc<ZoneStore>> {
         self.zones().iter().filter_map(|joined| self.of_zone(joined).ok()).collect()
     }
 
     /// Fails with [`Error::NoStore`] if the zone has none.
-    pub fn of_zone(&self, joined: &Arc<JoinedZone>) -> Result<Arc<ZoneStore>> {
+    pub(super) fn of_zone(&self, joined: &Arc<JoinedZone>) -> Result<Arc<ZoneStore>> {
         let writer = joined.store_writer().ok_or(Error::NoStore)?;
         let store = self.of_object(BlobId::zone_objects(writer).start)?;
         if Arc::ptr_eq(&store.joined, joined) { Ok(store) } else { Err(same_ids()) }
     }
 
-    pub fn of_object(&self, id: BlobId) -> Result<Arc<ZoneStore>> {
+    pub(super) fn of_object(&self, id: BlobId) -> Result<Arc<ZoneStore>> {
         let writer = id.origin().0;
         if let Some(store) = self.stores.read().get(&writer)
             && !store.members.is_closed()
@@ -159,7 +159,7 @@ impl Registry {
     }
 
     /// Takes a zone out of the volume's backups once it has one of its own.
-    pub fn end_volume_backups(&self, store: &ZoneStore) -> Result<()> {
+    pub(super) fn end_volume_backups(&self, store: &ZoneStore) -> Result<()> {
         if store.is_in_volume_backups.load(Ordering::Relaxed)
             && super::backs_itself_up(&store.joined)
             && let Some(backups) = self.volume_backups.get().and_then(Weak::upgrade)
@@ -170,7 +170,7 @@ impl Registry {
         Ok(())
     }
 
-    pub fn conditions(&self) -> Vec<Condition> {
+    pub(crate) fn conditions(&self) -> Vec<Condition> {
         let mut found = Vec::new();
         for joined in self.zones() {
             match self.of_zone(&joined).and_then(|store| status::conditions(&store)) {
@@ -188,22 +188,22 @@ impl Registry {
     }
 
     /// Has each store checked soon.
-    pub fn request_checks(&self) {
+    pub(crate) fn request_checks(&self) {
         for store in self.all() {
             store.access.request_check();
         }
     }
 
-    pub fn flush(&self) -> Result<()> {
+    pub(crate) fn flush(&self) -> Result<()> {
         self.for_each(tasks::flush)
     }
 
-    pub fn finish_backups(&self) -> Result<()> {
+    pub(crate) fn finish_backups(&self) -> Result<()> {
         self.for_each(tasks::finish_backups)
     }
 
     /// Reads the chains of the zones' backups, and describes what any backup has lost. Their content has been scrubbed.
-    pub fn scrub_backups(&self) -> Result<Vec<String>> {
+    pub(crate) fn scrub_backups(&self) -> Result<Vec<String>> {
         let mut found = Vec::new();
         self.for_each(|store| {
             if access::connection(store, store.setting()?.current.generation)?.is_some() {
@@ -221,7 +221,7 @@ impl Registry {
     }
 
     /// Returns the bytes of a zone's files that its store lacks. With `upload`, waits until there are none.
-    pub fn flush_files(&self, zone: ZoneIndex, files: &[Ino], upload: bool) -> Result<u64> {
+    pub(crate) fn flush_files(&self, zone: ZoneIndex, files: &[Ino], upload: bool) -> Result<u64> {
         let Some(joined) = self.zones().into_iter().find(|joined| joined.index() == zone) else { return Ok(0) };
         let store = self.of_zone(&joined)?;
         let mut bytes = 0;
@@ -243,7 +243,7 @@ impl Registry {
     }
 
     /// Returns the bytes freed.
-    pub fn collect(&self) -> Result<u64> {
+    pub(crate) fn collect(&self) -> Result<u64> {
         let mut freed = 0;
         self.for_each(|store| tasks::collect_now(store).map(|bytes| freed += bytes))?;
         Ok(freed)

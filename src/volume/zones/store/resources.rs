@@ -24,7 +24,7 @@ const MEMORY_PER_BUFFER: u64 = 8 * MAX_OBJECT_BYTES;
 const MAX_BUFFERS: u64 = 12;
 
 /// What the stores of all zones share.
-pub struct Resources {
+pub(crate) struct Resources {
     /// The data directory.
     pub dir: PathBuf,
     pub content: Arc<SegmentStore>,
@@ -49,7 +49,7 @@ pub struct Resources {
 }
 
 /// The parts of a volume that [`Resources`] builds on.
-pub struct VolumeParts<'a> {
+pub(crate) struct VolumeParts<'a> {
     pub dir: &'a Path,
     pub config: &'a Config,
     pub content: Arc<SegmentStore>,
@@ -58,7 +58,7 @@ pub struct VolumeParts<'a> {
 }
 
 impl Resources {
-    pub fn new(parts: VolumeParts<'_>, origin: Arc<dyn ObjectStore>) -> Resources {
+    pub(crate) fn new(parts: VolumeParts<'_>, origin: Arc<dyn ObjectStore>) -> Resources {
         Resources {
             dir: parts.dir.to_owned(),
             content: parts.content,
@@ -81,7 +81,7 @@ impl Resources {
     }
 
     /// The objects of all zones, behind the cache on this disk. Its bytes are not verified.
-    pub fn cache(&self) -> Result<Arc<dyn ObjectStore>> {
+    pub(crate) fn cache(&self) -> Result<Arc<dyn ObjectStore>> {
         let mut slot = self.cache.lock();
         if let Some(cache) = &*slot {
             return Ok(cache.clone());
@@ -95,18 +95,18 @@ impl Resources {
     }
 
     /// Creates the cache's directory ahead of its first use, when the disk may be full. Uploads and reads both need it.
-    pub fn prepare_cache(&self) {
+    pub(super) fn prepare_cache(&self) {
         // The first use tries again, and reports the error.
         let _ = std::fs::create_dir(self.cache_dir());
     }
 
     /// The size limit of the cache, if it is in use.
-    pub fn cache_limit(&self) -> Option<u64> {
+    pub(crate) fn cache_limit(&self) -> Option<u64> {
         self.cache.lock().as_ref()?.cache_limit()
     }
 
     /// Evicts the objects that `is_unused` selects.
-    pub fn evict_all(&self, is_unused: impl Fn(BlobId) -> bool) -> Result<()> {
+    pub(super) fn evict_all(&self, is_unused: impl Fn(BlobId) -> bool) -> Result<()> {
         for entry in std::fs::read_dir(self.cache_dir()).into_iter().flatten().flatten() {
             if let Ok(id) = u64::from_str_radix(&entry.file_name().to_string_lossy(), 16)
                 && is_unused(BlobId(id))
@@ -121,12 +121,12 @@ impl Resources {
         self.dir.join("zone-cache")
     }
 
-    pub fn transfer_memory(&self) -> Arc<StoreMemory> {
+    pub(super) fn transfer_memory(&self) -> Arc<StoreMemory> {
         self.transfers.get_or_init(|| self.all_transfers.share()).clone()
     }
 
     /// The local store in which new content waits for its upload, if the volume can have one.
-    pub fn staging(&self) -> Result<Option<StoreId>> {
+    pub(super) fn staging(&self) -> Result<Option<StoreId>> {
         if let Some(known) = self.staging.get() {
             return Ok(*known);
         }
@@ -135,7 +135,7 @@ impl Resources {
     }
 
     /// A directory for temporary files, without those of an earlier process.
-    pub fn scratch(&self) -> Result<PathBuf> {
+    pub(super) fn scratch(&self) -> Result<PathBuf> {
         let dir = self.dir.join("zone-scratch");
         let mut is_ready = self.is_scratch_ready.lock();
         if !*is_ready {
@@ -148,12 +148,12 @@ impl Resources {
     }
 
     /// An unused path in that directory.
-    pub fn scratch_file(&self) -> Result<PathBuf> {
+    pub(super) fn scratch_file(&self) -> Result<PathBuf> {
         Ok(self.scratch()?.join(self.scratch_files.fetch_add(1, Ordering::Relaxed).to_string()))
     }
 
     /// Calls `work` for the items in parallel, until one call fails. Each call may hold one object in memory.
-    pub fn for_each_object<T: Sync>(&self, items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+    pub(super) fn for_each_object<T: Sync>(&self, items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
         let next = AtomicUsize::new(0);
         let failure = OnceLock::new();
         let run = || {

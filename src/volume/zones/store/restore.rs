@@ -29,7 +29,7 @@ const BATCH_RECORDS: usize = 256;
 const KEY_SAMPLES: usize = 32;
 
 /// A store whose zone this node is no member of.
-pub struct Archive {
+pub(crate) struct Archive {
     location: StoreLocation,
     bucket: Bucket,
     /// `None` if the claim has been lost.
@@ -37,7 +37,7 @@ pub struct Archive {
 }
 
 impl Archive {
-    pub fn open(resources: &Resources, location: StoreLocation) -> CodedResult<Archive> {
+    pub(super) fn open(resources: &Resources, location: StoreLocation) -> CodedResult<Archive> {
         let mut bucket = Bucket::connect(resources, &location, Claim::default(), None)?;
         match bucket.ownership.owner()? {
             Some(owner) if owner.starts_with(bucket::OWNER_PREFIX) => {
@@ -61,7 +61,7 @@ impl Archive {
     }
 
     /// The backups that have not expired.
-    pub fn listing(&self) -> CodedResult<Listing> {
+    pub(super) fn listing(&self) -> CodedResult<Listing> {
         match Listing::read(&self.bucket.backups) {
             Ok(Some(listing)) => Ok(listing),
             Err(error) if !is_damage(&error) || matches!(error, Error::UnknownVersion(_)) => Err(error.into()),
@@ -71,12 +71,12 @@ impl Archive {
     }
 
     /// The same, with their verdicts.
-    pub fn judge(&self) -> CodedResult<Vec<JudgedBackup>> {
+    pub(super) fn judge(&self) -> CodedResult<Vec<JudgedBackup>> {
         Ok(self.listing()?.judge(&self.bucket.backups)?)
     }
 
     /// Creates a zone from the newest backup, or the newest up to the time `at`, and mounts it at `dir`.
-    pub fn restore(&self, zones: &ZoneManager, at: Option<i64>, dir: FileId) -> CodedResult<RestoredZone> {
+    pub(super) fn restore(&self, zones: &ZoneManager, at: Option<i64>, dir: FileId) -> CodedResult<RestoredZone> {
         let listing = self.listing()?;
         let number = listing.choose(at.map(|sec| BackupChoice::Until(sec.saturating_mul(1000).saturating_add(999))))?;
         let resources = &zones.deps.stores.resources;
@@ -203,7 +203,7 @@ impl Archive {
 }
 
 /// Takes the store of a fenced zone back. Unless `force`d, it changes nothing if objects of the live files are gone.
-pub fn take_back(store: &ZoneStore, force: bool) -> CodedResult<()> {
+pub(super) fn take_back(store: &ZoneStore, force: bool) -> CodedResult<()> {
     store.zone().confirm_quorum()?;
     access::check(store)?;
     let setting = store.setting()?;

@@ -19,7 +19,7 @@ const MAX_IDLE_DAYS: u64 = 35;
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 
 /// The objects of the zones that this member scrubs.
-pub struct OwnTurn<'a>(pub &'a Registry);
+pub(crate) struct OwnTurn<'a>(pub &'a Registry);
 
 impl Scrubbable for OwnTurn<'_> {
     fn blobs(&self) -> Result<Vec<StoredBlob>> {

@@ -57,7 +57,7 @@ pub struct ZoneStoreStatus {
     pub problem: Option<String>,
 }
 
-pub fn status(store: &ZoneStore) -> Result<ZoneStoreStatus> {
+pub(super) fn status(store: &ZoneStore) -> Result<ZoneStoreStatus> {
     let Setting { current, earlier, keep_s, .. } = store.setting()?;
     let mut status = ZoneStoreStatus {
         direct: !matches!(access::connection(store, current.generation), Ok(None)),
@@ -95,7 +95,7 @@ pub fn status(store: &ZoneStore) -> Result<ZoneStoreStatus> {
 }
 
 /// Fails if no member can write to the store.
-pub fn check_reachable(store: &ZoneStore) -> Result<()> {
+pub(super) fn check_reachable(store: &ZoneStore) -> Result<()> {
     let problem = store.access.problem(store.setting()?.current.generation);
     let has_uploader = store.uploaders()?.iter().any(|member| member.id != store.joined.member() || problem.is_none());
     match problem {
@@ -112,7 +112,7 @@ pub fn check_reachable(store: &ZoneStore) -> Result<()> {
 }
 
 /// Fails if a backup lacks content.
-pub fn check_complete(store: &ZoneStore, number: u64) -> Result<()> {
+pub(super) fn check_complete(store: &ZoneStore, number: u64) -> Result<()> {
     match backup::missing_bytes(store, number)? {
         0 => Ok(()),
         bytes => Err(Error::Unavailable(format!(
@@ -122,7 +122,7 @@ pub fn check_complete(store: &ZoneStore, number: u64) -> Result<()> {
     }
 }
 
-pub fn conditions(store: &ZoneStore) -> Result<Vec<Condition>> {
+pub(super) fn conditions(store: &ZoneStore) -> Result<Vec<Condition>> {
     // The zone's own conditions say what is wrong.
     if store.members.obstacle().is_some() {
         return Ok(Vec::new());

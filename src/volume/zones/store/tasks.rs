@@ -34,14 +34,14 @@ const MAX_PASSES: usize = 100;
 
 /// Whether a task has to run again although the zone does not change.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Outlook {
+pub(crate) enum Outlook {
     Idle,
     Busy,
 }
 
 /// What has gone wrong in the background, for `status`.
 #[derive(Clone, Default)]
-pub struct Failures {
+pub(crate) struct Failures {
     pub upload: Option<Error>,
     pub backup: Option<Error>,
     pub maintenance: Option<Error>,
@@ -76,7 +76,7 @@ impl Pace {
 
 /// What the maintainer remembers between its runs.
 #[derive(Default)]
-pub struct Maintenance {
+pub(crate) struct Maintenance {
     collector: collect::Collector,
     /// The applied index at the last pass of the collector, if that left nothing to do.
     collected_at: Option<u64>,
@@ -93,7 +93,7 @@ pub struct Maintenance {
 }
 
 /// Checks the store if that is due, and uploads what is.
-pub fn upload(store: &ZoneStore) -> Outlook {
+pub(super) fn upload(store: &ZoneStore) -> Outlook {
     if store.members.obstacle().is_some() {
         return Outlook::Busy;
     }
@@ -147,7 +147,7 @@ fn note<T>(store: &ZoneStore, action: &str, result: &Result<T>, slot: fn(&mut Fa
 }
 
 /// Repairs damaged objects and, on the maintainer, does all other work that is due.
-pub fn maintain(store: &ZoneStore) -> Outlook {
+pub(super) fn maintain(store: &ZoneStore) -> Outlook {
     let result = store.maintenance.lock().run(store);
     note(store, "maintain", &result, |failures| &mut failures.maintenance);
     result.unwrap_or(Outlook::Busy)
@@ -278,7 +278,7 @@ fn is_refused_deletion(store: &ZoneStore, error: &Error) -> bool {
 }
 
 /// Collects all garbage that no kept backup needs, if this node has access. Returns the bytes freed in the store.
-pub fn collect_now(store: &ZoneStore) -> Result<u64> {
+pub(super) fn collect_now(store: &ZoneStore) -> Result<u64> {
     store.resources.evict_all(|id| {
         store.ids.contains(&id) && store.read(|state| RETIRED.get(state, id.0)).is_ok_and(|retired| retired.is_some())
     })?;
@@ -339,7 +339,7 @@ fn collect_with_room(store: &ZoneStore, generation: Generation) -> Result<u64> {
 }
 
 /// Waits until the store has a backup with all that the zone has now.
-pub fn flush(store: &ZoneStore) -> Result<()> {
+pub(super) fn flush(store: &ZoneStore) -> Result<()> {
     await_backup(store, Depth::Unread)?;
     checks::require_restorable(store)?;
     if verify::has_lost_content(store)? {
@@ -351,7 +351,7 @@ pub fn flush(store: &ZoneStore) -> Result<()> {
 }
 
 /// Backs up what the store lacks, before this machine shuts down.
-pub fn finish_backups(store: &ZoneStore) -> Result<()> {
+pub(super) fn finish_backups(store: &ZoneStore) -> Result<()> {
     if backup::is_current(store)? {
         return Ok(());
     }

@@ -19,7 +19,7 @@ use crate::volume::backup::repository::salvage;
 use crate::volume::check::Checker;
 
 /// What a store has of an object.
-pub struct Stored {
+pub(crate) struct Stored {
     /// Padded with zeros, which the object's checksums tell from the real bytes.
     pub bytes: Vec<u8>,
     pub damaged: Vec<Range<u64>>,
@@ -28,7 +28,7 @@ pub struct Stored {
 }
 
 /// Downloads an object from the store of a generation.
-pub fn download(store: &ZoneStore, generation: Generation, id: BlobId, object: &Object) -> Result<Stored> {
+pub(super) fn download(store: &ZoneStore, generation: Generation, id: BlobId, object: &Object) -> Result<Stored> {
     let salvaged = access::with_bucket(store, generation, |bucket| salvage(&*bucket.objects, id))?;
     let mut bytes = salvaged.bytes;
     let mut damaged = object.damage(&(0..object.len), &bytes);
@@ -42,7 +42,7 @@ pub fn download(store: &ZoneStore, generation: Generation, id: BlobId, object: &
 }
 
 /// Verifies an object in the store, and tells all members the result. Returns whether live bytes are damaged.
-pub fn check(store: &ZoneStore, id: BlobId) -> Result<bool> {
+fn check(store: &ZoneStore, id: BlobId) -> Result<bool> {
     if !store.is_live(id)? {
         return Ok(false);
     }
@@ -64,12 +64,12 @@ pub fn check(store: &ZoneStore, id: BlobId) -> Result<bool> {
     is_any_live(store, id, &damaged)
 }
 
-pub fn is_any_live(store: &ZoneStore, id: BlobId, ranges: &[Range<u64>]) -> Result<bool> {
+pub(super) fn is_any_live(store: &ZoneStore, id: BlobId, ranges: &[Range<u64>]) -> Result<bool> {
     Ok(!extents_within(store.zone(), id, &ranges.iter().cloned().collect())?.is_empty())
 }
 
 /// Whether the store is known to have lost bytes that the zone refers to.
-pub fn has_lost_content(store: &ZoneStore) -> Result<bool> {
+pub(super) fn has_lost_content(store: &ZoneStore) -> Result<bool> {
     let mut damaged = BTreeMap::new();
     DAMAGED.for_each(store.zone(), |id, ranges| damaged.extend([(BlobId(id), ranges)]))?;
     for (id, ranges) in damaged {
@@ -81,7 +81,7 @@ pub fn has_lost_content(store: &ZoneStore) -> Result<bool> {
 }
 
 /// Verifies the objects that reads or a listing have cast doubt on, and moves what any member still has out of them.
-pub fn repair_suspects(store: &ZoneStore) -> Result<()> {
+pub(super) fn repair_suspects(store: &ZoneStore) -> Result<()> {
     let suspects = store.suspects.lock().clone();
     for id in suspects {
         let repaired = repair(store, id);
@@ -119,7 +119,7 @@ fn upload_from_caches(store: &ZoneStore, id: BlobId) -> Result<bool> {
 }
 
 /// Lists the current store, and makes suspects of the live objects that it lacks.
-pub fn list(store: &ZoneStore) -> Result<Listing> {
+pub(super) fn list(store: &ZoneStore) -> Result<Listing> {
     let generation = store.setting()?.current.generation;
     // Before the listing, which may lack later uploads.
     let live = live_objects(store)?;
@@ -140,12 +140,12 @@ pub fn list(store: &ZoneStore) -> Result<Listing> {
 }
 
 /// The result of [`list`].
-pub struct Listing {
+pub(crate) struct Listing {
     pub objects: BTreeMap<BlobId, Option<u64>>,
     pub missing: Vec<BlobId>,
 }
 
-pub fn live_objects(store: &ZoneStore) -> Result<Vec<StoredBlob>> {
+pub(super) fn live_objects(store: &ZoneStore) -> Result<Vec<StoredBlob>> {
     let mut live = Vec::new();
     store.for_each_object(|id, blob| {
         if blob.live > 0 {

@@ -23,7 +23,7 @@ use crate::volume::backup::chains::ChainChecker;
 use crate::volume::backup::clock::BackupClock;
 
 /// One zone with a store, on this node.
-pub struct ZoneStore {
+pub(crate) struct ZoneStore {
     pub joined: Arc<JoinedZone>,
     pub resources: Arc<Resources>,
     pub members: Members,
@@ -46,14 +46,14 @@ pub struct ZoneStore {
 }
 
 /// A member that is present, and the stores that it can use.
-pub struct Uploader {
+pub(crate) struct Uploader {
     pub id: MemberId,
     pub about: Member,
     generations: Vec<Generation>,
 }
 
 impl ZoneStore {
-    pub fn new(
+    pub(crate) fn new(
         joined: Arc<JoinedZone>,
         writer: u32,
         resources: Arc<Resources>,
@@ -77,16 +77,16 @@ impl ZoneStore {
         }
     }
 
-    pub fn zone(&self) -> &RaftZone {
+    pub(super) fn zone(&self) -> &RaftZone {
         self.joined.zone()
     }
 
-    pub fn read<T>(&self, query: impl FnMut(&dyn MetaRead) -> Result<T>) -> Result<T> {
+    pub(super) fn read<T>(&self, query: impl FnMut(&dyn MetaRead) -> Result<T>) -> Result<T> {
         history::read(self.zone(), query)
     }
 
     /// Commits a command. Returns `false` if another member's has made it obsolete.
-    pub fn try_commit(&self, command: &Command) -> Result<bool> {
+    pub(super) fn try_commit(&self, command: &Command) -> Result<bool> {
         match self.zone().propose(command) {
             Err(Error::Conflict | Error::NotFound) => Ok(false),
             result => result.map(|_| true),
@@ -94,7 +94,7 @@ impl ZoneStore {
     }
 
     /// Replaces a record with what `change` makes of it, whatever other members do meanwhile. Returns the new value.
-    pub fn update<T>(&self, record: &records::Single<T>, change: impl Fn(Option<T>) -> Result<T>) -> Result<T>
+    pub(super) fn update<T>(&self, record: &records::Single<T>, change: impl Fn(Option<T>) -> Result<T>) -> Result<T>
     where
         T: Serialize + serde::de::DeserializeOwned + Clone + PartialEq,
     {
@@ -110,21 +110,21 @@ impl ZoneStore {
         }
     }
 
-    pub fn setting(&self) -> Result<Setting> {
+    pub(super) fn setting(&self) -> Result<Setting> {
         self.read(|state| SETTING.get(state))?.ok_or(Error::NoStore)
     }
 
     /// Fails with [`Error::NotFound`] once the object is deleted.
-    pub fn object(&self, id: BlobId) -> Result<Object> {
+    pub(super) fn object(&self, id: BlobId) -> Result<Object> {
         self.read(|state| OBJECTS.get(state, id.0))?.ok_or(Error::NotFound)
     }
 
-    pub fn is_live(&self, id: BlobId) -> Result<bool> {
+    pub(super) fn is_live(&self, id: BlobId) -> Result<bool> {
         Ok(find_blob(self.zone(), id)?.is_some_and(|blob| blob.live > 0))
     }
 
     /// Visits the objects that are not retired.
-    pub fn for_each_object(&self, mut visit: impl FnMut(BlobId, Blob)) -> Result<()> {
+    pub(super) fn for_each_object(&self, mut visit: impl FnMut(BlobId, Blob)) -> Result<()> {
         pages(self.zone(), Table::Blob, self.ids.start.0, self.ids.end.0, &mut |key, value| {
             visit(BlobId(keys::parse_one(key)?), model::decode("blob", value)?);
             Ok(ControlFlow::Continue(()))
@@ -132,18 +132,18 @@ impl ZoneStore {
     }
 
     /// The live bytes of each blob that is still on members' disks.
-    pub fn pending(&self) -> Result<BTreeMap<BlobId, u64>> {
+    pub(super) fn pending(&self) -> Result<BTreeMap<BlobId, u64>> {
         let blobs = member_blobs(self.zone())?.into_iter().filter(|(_, blob)| blob.live > 0);
         Ok(blobs.map(|(id, blob)| (id, blob.live)).collect())
     }
 
     /// Whether this node wrote a blob.
-    pub fn is_own(&self, blob: BlobId) -> bool {
+    pub(super) fn is_own(&self, blob: BlobId) -> bool {
         nexus_content::is_own(self.resources.content.config().writer, blob)
     }
 
     /// The members that can use the current store.
-    pub fn uploaders(&self) -> Result<Vec<Uploader>> {
+    pub(super) fn uploaders(&self) -> Result<Vec<Uploader>> {
         let current = self.setting()?.current.generation;
         let mut found = Vec::new();
         for (id, about) in self.members.present() {
@@ -158,7 +158,7 @@ impl ZoneStore {
 
     /// Whether this node compacts, backs up and deletes. That falls to the leader, unless another member can use more of
     /// the zone's stores. Two at once only waste work.
-    pub fn is_maintainer(&self) -> Result<bool> {
+    pub(super) fn is_maintainer(&self) -> Result<bool> {
         let Some(leader) = self.zone().group().status().leader else { return Ok(false) };
         let best = self.uploaders()?.into_iter().max_by_key(|member| (member.generations.len(), member.id == leader));
         Ok(best.is_some_and(|member| member.id == self.joined.member()))

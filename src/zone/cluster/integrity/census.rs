@@ -114,7 +114,7 @@ pub(crate) struct BlobCopies {
 
 impl BlobCopies {
     /// Returns the live ranges that fewer than `count` members have.
-    pub fn on_fewer_than(&self, count: usize) -> Ranges {
+    pub(crate) fn on_fewer_than(&self, count: usize) -> Ranges {
         // Entry n has the live ranges of which at least n copies have been seen.
         let mut at_least = vec![Ranges::default(); count.min(self.held.len() + 1)];
         at_least.insert(0, self.live.clone());
@@ -128,12 +128,12 @@ impl BlobCopies {
     }
 
     /// Returns the live ranges that have no source.
-    pub fn missing(&self) -> Ranges {
+    fn missing(&self) -> Ranges {
         if self.is_in_bucket { Ranges::default() } else { self.on_fewer_than(1) }
     }
 
     /// Returns the live ranges that have a source, but fewer than `count` copies.
-    pub fn short_of(&self, count: usize) -> Ranges {
+    pub(crate) fn short_of(&self, count: usize) -> Ranges {
         self.on_fewer_than(count).without(&self.missing())
     }
 }

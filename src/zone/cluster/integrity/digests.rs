@@ -46,15 +46,15 @@ struct State {
 }
 
 impl Comparison {
-    pub fn new(is_diverged: bool) -> Comparison {
+    pub(super) fn new(is_diverged: bool) -> Comparison {
         Comparison(Mutex::new(State { is_diverged, ..State::default() }))
     }
 
-    pub fn own(&self) -> Option<StateDigest> {
+    pub(crate) fn own(&self) -> Option<StateDigest> {
         self.0.lock().own
     }
 
-    pub fn is_diverged(&self) -> bool {
+    pub(crate) fn is_diverged(&self) -> bool {
         self.0.lock().is_diverged
     }
 
@@ -66,7 +66,7 @@ impl Comparison {
 
     /// Takes note of each data member's probe, if it has one. Returns whether the verdict has changed. One differing
     /// digest proves a divergence, which lasts until all members agree.
-    pub fn observe(&self, probes: &BTreeMap<MemberId, Option<&Probe>>) -> bool {
+    pub(super) fn observe(&self, probes: &BTreeMap<MemberId, Option<&Probe>>) -> bool {
         let mut state = self.0.lock();
         let Some(own) = state.own else { return false };
         state.others.retain(|id, _| probes.contains_key(id));

@@ -109,7 +109,7 @@ pub(crate) struct Integrity {
 
 impl Integrity {
     /// Loads the findings that outlast a restart from the zone's directory.
-    pub fn open(dir: PathBuf, replica: Arc<Replica>) -> Result<Integrity> {
+    pub(super) fn open(dir: PathBuf, replica: Arc<Replica>) -> Result<Integrity> {
         let integrity = Integrity {
             digests: Comparison::new(dir.join(DIVERGED).exists()),
             dir,
@@ -127,7 +127,7 @@ impl Integrity {
     }
 
     /// Takes note of a round of probes of all other members.
-    pub fn observe(&self, joined: &JoinedZone, probes: &BTreeMap<MemberId, Probe>) {
+    pub(super) fn observe(&self, joined: &JoinedZone, probes: &BTreeMap<MemberId, Probe>) {
         let others = census::other_data_members(joined).into_keys();
         let probes: BTreeMap<MemberId, Option<&Probe>> = others.map(|id| (id, probes.get(&id))).collect();
         if self.presence.observe(&probes, Instant::now()) {
@@ -150,22 +150,22 @@ impl Integrity {
     }
 
     /// A number that changes whenever this node's content does, other than by writes and their copies.
-    pub fn inventory_version(&self, joined: &JoinedZone) -> u64 {
+    pub(super) fn inventory_version(&self, joined: &JoinedZone) -> u64 {
         // A Raft snapshot lacks the content of the entries that it replaces.
         let events = joined.local_content().damage_events().wrapping_add(self.replica.install_count());
         self.inventory_changes.load(Ordering::Acquire).wrapping_add(events)
     }
 
     /// Makes all members, this one included, take a new census soon.
-    pub fn announce_inventory(&self) {
+    pub(super) fn announce_inventory(&self) {
         self.inventory_changes.fetch_add(1, Ordering::AcqRel);
     }
 
-    pub fn lost_bytes(&self) -> u64 {
+    pub(super) fn lost_bytes(&self) -> u64 {
         self.last_census.lock().as_ref().map_or(0, |census| census.lost_bytes)
     }
 
-    pub fn withheld_bytes(&self) -> u64 {
+    pub(super) fn withheld_bytes(&self) -> u64 {
         self.withheld.lock().values().map(|ranges| ranges.bytes()).sum()
     }
 
@@ -177,12 +177,12 @@ impl Integrity {
     }
 
     /// Whether the zone is still being filled, so that its content is not granted yet.
-    pub fn is_importing(&self) -> bool {
+    pub(super) fn is_importing(&self) -> bool {
         self.dir.join(IMPORTING).exists()
     }
 
     /// Whether content must stay although this node's state has no use for it.
-    pub fn is_collection_suspended(&self) -> bool {
+    pub(super) fn is_collection_suspended(&self) -> bool {
         self.replica.dropped_blobs.is_suspended()
     }
 

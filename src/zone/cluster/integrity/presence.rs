@@ -13,7 +13,7 @@ const GONE_AFTER: Duration = Duration::from_secs(30);
 
 /// What the probes have shown of the other data members.
 #[derive(Default)]
-pub struct Presence(Mutex<State>);
+pub(crate) struct Presence(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -30,7 +30,7 @@ enum Seen {
 
 impl Presence {
     /// Takes note of each data member's probe, if it has one. Returns whether a new census is due.
-    pub fn observe(&self, probes: &BTreeMap<MemberId, Option<&Probe>>, now: Instant) -> bool {
+    pub(super) fn observe(&self, probes: &BTreeMap<MemberId, Option<&Probe>>, now: Instant) -> bool {
         let mut state = self.0.lock();
         state.members.retain(|id, _| probes.contains_key(id));
         let mut is_changed = false;
@@ -51,17 +51,17 @@ impl Presence {
     }
 
     /// Counts the calls of [`Presence::observe`] that made a census due.
-    pub fn changes(&self) -> u64 {
+    pub(crate) fn changes(&self) -> u64 {
         self.0.lock().changes
     }
 
     /// Whether a member is unreachable, but does not count as gone yet.
-    pub fn has_silent(&self) -> bool {
+    pub(crate) fn has_silent(&self) -> bool {
         self.0.lock().members.values().any(|seen| matches!(seen, Seen::Silent { .. }))
     }
 
     /// Whether a member has been unreachable for so long that its copies are to be replaced.
-    pub fn is_gone(&self, id: MemberId) -> bool {
+    pub(crate) fn is_gone(&self, id: MemberId) -> bool {
         self.0.lock().members.get(&id) == Some(&Seen::Gone)
     }
 }

@@ -39,7 +39,7 @@ pub fn distrust_zeros(joined: &JoinedZone) {
 }
 
 /// Checks the doubtful ranges whenever no member is left that sends zeros. Runs until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>) {
+pub(crate) async fn run(zone: Weak<JoinedZone>) {
     let mut has_looked = false;
     loop {
         tokio::time::sleep(TICK).await;

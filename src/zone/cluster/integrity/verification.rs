@@ -36,7 +36,7 @@ pub(super) struct Verification {
 
 /// Tells a removed member whether the zone has all its content without it. Starts a verification if one is due. Must be
 /// called on the node's runtime.
-pub fn answer_removed_member(joined: &Arc<JoinedZone>) -> ContentCheck {
+pub(crate) fn answer_removed_member(joined: &Arc<JoinedZone>) -> ContentCheck {
     if !joined.integrity.has_all_content(joined) {
         return ContentCheck::Unconfirmed;
     }
@@ -72,7 +72,7 @@ fn are_sole_copies_readable(joined: &JoinedZone) -> Result<bool> {
 
 /// Reads the `wanted` ranges of a blob from `holders`. Returns those that none of them serves, and that are still live.
 /// Must not be called from an async task.
-pub fn unreadable<'a>(
+pub(crate) fn unreadable<'a>(
     joined: &JoinedZone,
     holders: impl Iterator<Item = &'a Holder>,
     copies: &BlobCopies,

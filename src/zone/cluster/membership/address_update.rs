@@ -62,14 +62,14 @@ async fn greet_others(joined: &JoinedZone, addresses: &[String]) {
 }
 
 /// Tries these addresses first for a member.
-pub fn override_addresses(joined: &JoinedZone, member: MemberId, addresses: Vec<String>) {
+pub(crate) fn override_addresses(joined: &JoinedZone, member: MemberId, addresses: Vec<String>) {
     if let Some(about) = joined.zone().group().status().membership.members.get(&member) {
         joined.links().override_addresses(member, about, addresses);
     }
 }
 
 /// Runs until the zone is closed. `addresses` are the node's advertised addresses, empty until it listens.
-pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
+pub(crate) async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
     let (mut pause, mut last) = (POLL_INTERVAL, Vec::new());
     loop {
         tokio::time::sleep(pause).await;

@@ -36,13 +36,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The latest incarnation id that each peer has reported to this process, and the peers that did not respond.
 #[derive(Default)]
-pub struct PeerIncarnations {
+pub(crate) struct PeerIncarnations {
     newest: Mutex<HashMap<(ZoneId, MemberId), u64>>,
     silent: Mutex<HashMap<Vec<String>, Instant>>,
 }
 
 /// Asks `peer` about this node's history, unless it has answered before. Fails if this node is outdated.
-pub async fn check_with(joined: &Arc<JoinedZone>, peer: MemberId) -> Result<()> {
+pub(crate) async fn check_with(joined: &Arc<JoinedZone>, peer: MemberId) -> Result<()> {
     let mut asked = joined.zone().group().status().membership.members;
     asked.remove(&joined.member());
     // A copy has no address for a peer that joined after it was made, so it asks the members that it knows.
@@ -79,7 +79,7 @@ async fn ask(joined: Arc<JoinedZone>, peer: MemberId, about: Member) {
 
 /// Whether a peer has accepted this node's history. Asks it if it has not answered before. A failure leaves no trace,
 /// so the peer's first Raft request still waits for the answer.
-pub async fn is_accepted_by(joined: Arc<JoinedZone>, peer: &PeerClient) -> bool {
+pub(super) async fn is_accepted_by(joined: Arc<JoinedZone>, peer: &PeerClient) -> bool {
     if !joined.incarnations().has_answered(peer.member()) {
         let Ok(answer) = peer.greet(joined.incarnations().ids(), &[], CHECK_TIMEOUT).await else { return false };
         note_answer(joined.clone(), peer.member(), Some(answer));
@@ -94,7 +94,7 @@ fn note_answer(joined: Arc<JoinedZone>, peer: MemberId, answer: Option<bool>) {
 }
 
 /// Ends an outdated node's part in the zone. Must not be called from an async task.
-pub fn retire(joined: &JoinedZone) {
+pub(crate) fn retire(joined: &JoinedZone) {
     tracing::error!("zone {}: {}; this node takes no more part in it", joined.name(), clone_error());
     joined.incarnations().set_outdated();
     if joined.zone().group().status().role != Role::Stopped {
@@ -106,7 +106,7 @@ pub fn retire(joined: &JoinedZone) {
     }
 }
 
-pub fn clone_error() -> Error {
+pub(crate) fn clone_error() -> Error {
     Error::Corrupt(
         "the data directory was copied from a member that has run since, or was rolled back to an older state".into(),
     )
@@ -114,7 +114,7 @@ pub fn clone_error() -> Error {
 
 impl PeerIncarnations {
     /// Returns whether a member's history contains every incarnation id that this node knows for it.
-    pub fn is_continuation(&self, joined: &JoinedZone, member: MemberId, incarnations: &[u64]) -> Result<bool> {
+    pub(crate) fn is_continuation(&self, joined: &JoinedZone, member: MemberId, incarnations: &[u64]) -> Result<bool> {
         let last = incarnations.last().copied().unwrap_or_default();
         if member == joined.member() {
             // The caller claims to be this member, which is true only if it is this very process.
@@ -133,7 +133,7 @@ impl PeerIncarnations {
 
     /// Sends the history to the other members before the zone is opened. Also sends it to this member's own addresses
     /// and tunnels, where the original of a clone would answer.
-    pub async fn greet(
+    pub(crate) async fn greet(
         &self,
         links: &Arc<ClientLinks>,
         membership: &Membership,
@@ -174,7 +174,7 @@ fn recorded(joined: &JoinedZone, member: MemberId) -> Result<Option<u64>> {
 
 /// Records this node's incarnation id in the zone. If the zone has an id that is missing from the local history, shuts
 /// down the Raft group instead.
-pub fn record(joined: &JoinedZone) -> Result<()> {
+pub(super) fn record(joined: &JoinedZone) -> Result<()> {
     let (incarnations, recorded) = (joined.incarnations().ids(), recorded(joined, joined.member())?);
     let last = incarnations.last().copied().unwrap_or_default();
     match recorded {

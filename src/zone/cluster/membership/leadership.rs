@@ -27,11 +27,11 @@ const NAT_TENURE: Duration = Duration::from_secs(4);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The number of changes made by each member since this node opened the zone.
-pub type ChangeCounts = BTreeMap<MemberId, u64>;
+pub(crate) type ChangeCounts = BTreeMap<MemberId, u64>;
 
 /// Decides from the write rates whether another member should lead.
 #[derive(Default)]
-pub struct Leadership {
+pub(crate) struct Leadership {
     /// When this node noticed that it is the leader.
     since: Option<Instant>,
     /// The start of the sampling period, and the counts at that time.
@@ -42,13 +42,13 @@ pub struct Leadership {
 
 impl Leadership {
     /// Resets the state after this node has lost leadership.
-    pub fn ended(&mut self) {
+    pub(super) fn ended(&mut self) {
         *self = Leadership::default();
     }
 
     /// Returns the member that should take over from this node, among those that `may_lead`. One that all can reach
     /// goes before one that writes the most, whose entries would have to be forwarded.
-    pub fn successor(&mut self, joined: &JoinedZone, may_lead: impl Fn(MemberId) -> bool) -> Option<MemberId> {
+    pub(super) fn successor(&mut self, joined: &JoinedZone, may_lead: impl Fn(MemberId) -> bool) -> Option<MemberId> {
         let now = Instant::now();
         let topology = joined.links().tunnels().topology();
         let hosts = topology.hosts_of(joined.member());
@@ -65,7 +65,7 @@ impl Leadership {
     }
 
     /// Returns the member that should take over from `me`: one that made three quarters of the last period's changes.
-    pub fn due(&mut self, me: MemberId, made: ChangeCounts, now: Instant) -> Option<MemberId> {
+    fn due(&mut self, me: MemberId, made: ChangeCounts, now: Instant) -> Option<MemberId> {
         let since = *self.since.get_or_insert(now);
         let Some((began, before)) = &self.counted else {
             self.counted = Some((now, made));

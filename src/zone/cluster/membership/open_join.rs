@@ -23,7 +23,7 @@ const INVITE_TTL: Duration = Duration::from_secs(600);
 
 impl JoinedZone {
     /// Returns whether members of a parent zone may join this zone.
-    pub fn is_open(&self) -> Result<bool> {
+    pub(crate) fn is_open(&self) -> Result<bool> {
         let mut open = false;
         self.zone().read(&mut |state| {
             open = state.get(Table::Sys, &keys::sys(OPEN_KEY))?.is_some();

@@ -12,7 +12,7 @@ use crate::cluster::raft::MemberId;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// This node's history, and which members have accepted it.
-pub struct OwnIncarnations {
+pub(crate) struct OwnIncarnations {
     ids: Vec<u64>,
     checks: Mutex<HashMap<MemberId, Check>>,
     is_outdated: AtomicBool,
@@ -33,12 +33,12 @@ impl OwnIncarnations {
     }
 
     /// The incarnation ids, oldest first.
-    pub fn ids(&self) -> &[u64] {
+    pub(super) fn ids(&self) -> &[u64] {
         &self.ids
     }
 
     /// Whether a peer or the zone's state has rejected the history.
-    pub fn is_outdated(&self) -> bool {
+    pub(crate) fn is_outdated(&self) -> bool {
         self.is_outdated.load(Ordering::Acquire)
     }
 

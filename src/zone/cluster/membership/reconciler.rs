@@ -43,7 +43,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How a member departs. The discriminants are stored in [`LEAVING`] records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Departure {
+pub(crate) enum Departure {
     /// It leaves voluntarily. Its content must be adopted first.
     Leaving = 1,
     /// Another member removes it.
@@ -51,12 +51,12 @@ pub enum Departure {
 }
 
 /// Prefix of the records of members waiting to be added. The value is an encoded [`Member`].
-pub const JOINING: &str = "joining/";
+pub(crate) const JOINING: &str = "joining/";
 /// Prefix of the records of members waiting to be removed.
-pub const LEAVING: &str = "leaving/";
+pub(super) const LEAVING: &str = "leaving/";
 
 /// Runs until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>) {
+pub(crate) async fn run(zone: Weak<JoinedZone>) {
     let (mut seen, mut last_compaction, mut offered) = (None, Instant::now(), None);
     let (mut mark, mut leadership) = (PauseWatch::default(), Leadership::default());
     let mut is_unfinished = false;
@@ -243,7 +243,7 @@ pub(crate) fn revoke_invitations(joined: &JoinedZone) -> Result<Vec<Command>> {
 ///
 /// The leader revokes invitations only when it removes a voter, because it also removes learners that come back with a
 /// new invitation after a failed join. So for a learner they are revoked here.
-pub fn remove(joined: &JoinedZone, id: MemberId) -> Result<()> {
+pub(crate) fn remove(joined: &JoinedZone, id: MemberId) -> Result<()> {
     let votes = joined.zone().group().status().membership.voters.iter().any(|voters| voters.contains(&id));
     request_removal(joined, id, Departure::Removed)?;
     if votes { Ok(()) } else { joined.block_on(propose_all(joined, revoke_invitations(joined)?)) }
@@ -298,7 +298,7 @@ fn records(joined: &JoinedZone, prefix: &str) -> Result<Vec<(String, bytes::Byte
 }
 
 /// Asks the leader to remove a member, and waits until it has.
-pub fn request_removal(joined: &JoinedZone, member: MemberId, how: Departure) -> Result<()> {
+pub(crate) fn request_removal(joined: &JoinedZone, member: MemberId, how: Departure) -> Result<()> {
     let is_member = || joined.zone().group().status().membership.members.contains_key(&member);
     if !is_member() {
         return Err(Error::NotFound);

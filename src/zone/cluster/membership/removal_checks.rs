@@ -26,7 +26,7 @@ const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(3600);
 const FORCE_ADVICE: &str = "`nexus-fuse zone leave --force` deletes it regardless";
 
 /// Fails if only witnesses would remain after removing `member`.
-pub fn check_data_member_remains(joined: &JoinedZone, member: MemberId) -> Result<()> {
+pub(crate) fn check_data_member_remains(joined: &JoinedZone, member: MemberId) -> Result<()> {
     let membership = joined.zone().group().status().membership;
     let is_data_member = |id: &MemberId| membership.members.get(id).is_some_and(|about| !about.witness);
     match !is_data_member(&member) || membership.members.keys().any(|id| *id != member && is_data_member(id)) {
@@ -41,7 +41,7 @@ pub fn check_data_member_remains(joined: &JoinedZone, member: MemberId) -> Resul
 
 /// Fails unless a majority of the remaining voters responds. A membership change needs them and cannot be cancelled
 /// once begun, so the zone would stall.
-pub async fn check_quorum_remains(joined: &JoinedZone, member: MemberId) -> Result<()> {
+pub(crate) async fn check_quorum_remains(joined: &JoinedZone, member: MemberId) -> Result<()> {
     let current = || joined.zone().group().status().membership;
     let first = current();
     let result = check_quorum_of(joined, &first, member).await;
@@ -66,7 +66,7 @@ async fn check_quorum_of(joined: &JoinedZone, membership: &Membership, member: M
 ///
 /// The leader adopts all that this node wrote and can serve. With [`LastCopies::Keep`], this fails if anything else here
 /// has no readable copy on another member.
-pub fn plan_departure(joined: &JoinedZone, last_copies: LastCopies) -> Result<Departure> {
+pub(crate) fn plan_departure(joined: &JoinedZone, last_copies: LastCopies) -> Result<Departure> {
     if joined.is_witness() {
         return Ok(Departure::Leaving);
     }
@@ -123,7 +123,7 @@ pub fn plan_departure(joined: &JoinedZone, last_copies: LastCopies) -> Result<De
 }
 
 /// Fails if this node may have files that the other members' states lack.
-pub fn check_not_diverged(joined: &JoinedZone) -> Result<()> {
+pub(crate) fn check_not_diverged(joined: &JoinedZone) -> Result<()> {
     if !joined.integrity.digests.is_diverged() {
         return Ok(());
     }
@@ -135,7 +135,7 @@ pub fn check_not_diverged(joined: &JoinedZone) -> Result<()> {
 
 /// Fails unless the zone has what this node, which has just left, wrote. Another member may have removed it while it was
 /// waiting, and a removal goes ahead without the content. Must not be called from an async task.
-pub fn check_adopted(joined: &JoinedZone) -> Result<()> {
+pub(crate) fn check_adopted(joined: &JoinedZone) -> Result<()> {
     let until = Instant::now() + ADOPTION_TIMEOUT;
     while zone_blobs(&**joined.zone())?.iter().any(|(id, blob)| blob.live > 0 && id.origin().0 == joined.writer()) {
         // This node may have missed the last entries, and the others need a moment for their census.
@@ -150,7 +150,7 @@ pub fn check_adopted(joined: &JoinedZone) -> Result<()> {
 
 /// Fails unless this node, which was removed, has none of the zone's content, or a member confirms that the zone has all
 /// of it. Must not be called from an async task.
-pub fn check_not_needed(joined: &JoinedZone) -> Result<()> {
+pub(crate) fn check_not_needed(joined: &JoinedZone) -> Result<()> {
     let is_here = |blob: nexus_kernel::BlobId| blob.origin().0 == joined.writer() || joined.replica_store().knows(blob);
     if !zone_blobs(&**joined.zone())?.into_iter().any(|(id, blob)| blob.live > 0 && is_here(id)) {
         return Ok(());

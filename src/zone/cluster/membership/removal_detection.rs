@@ -17,7 +17,7 @@ const NO_QUORUM_THRESHOLD: Duration = Duration::from_secs(4);
 const LEADERLESS_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// Runs until the zone is closed or this node is found to be removed.
-pub async fn run(zone: Weak<JoinedZone>) {
+pub(crate) async fn run(zone: Weak<JoinedZone>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         heartbeat::wait_while_quiescent(&zone).await;
@@ -47,7 +47,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
 ///
 /// The peer may have joined while this node was down, and no member that this node knows may be left to say so.
 /// Raft still elects only a leader with an up-to-date log.
-pub fn accepts_unknown_peer(joined: &JoinedZone, id: MemberId) -> bool {
+pub(crate) fn accepts_unknown_peer(joined: &JoinedZone, id: MemberId) -> bool {
     let status = joined.zone().group().status();
     let is_leaderless =
         status.role != Role::Leader && status.quorum_silent.is_some_and(|silent| silent >= LEADERLESS_THRESHOLD);
@@ -56,7 +56,7 @@ pub fn accepts_unknown_peer(joined: &JoinedZone, id: MemberId) -> bool {
 
 /// Asks the other members whether this node was removed. Returns `true` if at least one says so and none disagrees.
 /// Must not be called from an async task.
-pub fn confirm_removed(joined: &JoinedZone) -> bool {
+pub(crate) fn confirm_removed(joined: &JoinedZone) -> bool {
     let members = joined.zone().group().status().membership.members;
     let others = members.iter().filter(|(id, _)| **id != joined.member());
     let replies: Vec<bool> = others.filter_map(|(id, about)| joined.links().has_revoked_us(*id, about)).collect();

@@ -26,7 +26,7 @@ const URGENT_INTERVAL: Duration = Duration::from_millis(500);
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until the zone is closed. `addresses` are the node's advertised addresses.
-pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
+pub(crate) async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
     keep_peers_current(&zone);
     let mut calls = FuturesUnordered::new();
     let mut running = BTreeSet::new();
@@ -129,7 +129,7 @@ fn known_members(joined: &JoinedZone) -> BTreeMap<MemberId, Member> {
 
 /// The addresses for an invitation: this node's `own`, and those of the other members that can be reached. Any member
 /// admits the holder, and this one may be behind NAT by then.
-pub fn invitation_addresses(joined: &JoinedZone, own: Vec<String>) -> Vec<String> {
+pub(crate) fn invitation_addresses(joined: &JoinedZone, own: Vec<String>) -> Vec<String> {
     let topology = joined.links().tunnels().topology();
     let mut members = known_members(joined);
     members.retain(|id, _| *id != joined.member() && !topology.is_behind_nat(*id));

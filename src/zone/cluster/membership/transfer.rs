@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Transfers leadership from this node to any member that responds and is not a witness. Does nothing on a follower.
-pub async fn hand_over(joined: &JoinedZone) -> Result<()> {
+pub(super) async fn hand_over(joined: &JoinedZone) -> Result<()> {
     if joined.zone().failover().hand_over(ELECTION_TIMEOUT).await {
         return Ok(());
     }
@@ -27,7 +27,7 @@ pub async fn hand_over(joined: &JoinedZone) -> Result<()> {
 }
 
 /// Transfers leadership from this node to `to`, and succeeds only if that member leads.
-pub async fn make_leader(joined: &JoinedZone, to: MemberId) -> Result<()> {
+pub(super) async fn make_leader(joined: &JoinedZone, to: MemberId) -> Result<()> {
     let group = joined.zone().group();
     let status = group.status();
     let Some(member) = status.membership.members.get(&to) else {

@@ -31,7 +31,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Announces this node's version and incarnation id. Retries until both are committed.
-pub async fn run(zone: Weak<JoinedZone>) {
+pub(crate) async fn run(zone: Weak<JoinedZone>) {
     loop {
         pacing::wait_for_quorum(&zone).await;
         let Some(joined) = zone.upgrade() else { return };
@@ -63,7 +63,7 @@ fn announce(joined: &JoinedZone) -> Result<()> {
 
 /// Deals with the other members whose announcement is old. Runs until the zone is closed, since a member can also return
 /// to an old release.
-pub async fn watch_old_members(zone: Weak<JoinedZone>) {
+pub(crate) async fn watch_old_members(zone: Weak<JoinedZone>) {
     let mut responding_since = None;
     pacing::wait_for_quorum(&zone).await;
     loop {

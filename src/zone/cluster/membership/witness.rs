@@ -24,7 +24,7 @@ const STEP_BYTES: usize = 1 << 20;
 const STEP_ENTRIES: u64 = 1000;
 
 /// Drops the entries of this witness's log that all data members have, and the oldest ones if the log is too large.
-pub async fn compact_log(joined: &JoinedZone) {
+pub(super) async fn compact_log(joined: &JoinedZone) {
     let log = joined.log();
     let replicated_index = match recorded_index(joined) {
         Ok(recorded_index) => recorded_index.filter(|index| log.bytes() >= STEP_BYTES + log.bytes_after(*index)),
@@ -46,7 +46,7 @@ fn max_log_bytes() -> usize {
 }
 
 /// Transfers leadership to a data member that has the whole log. Returns whether there was one.
-pub async fn transfer_leadership(joined: &JoinedZone) -> bool {
+pub(super) async fn transfer_leadership(joined: &JoinedZone) -> bool {
     let status = joined.zone().group().status();
     let has_all = |id: &MemberId| {
         let at = status.matched.iter().find(|(other, _)| other == id).and_then(|(_, at)| *at);
@@ -60,7 +60,7 @@ pub async fn transfer_leadership(joined: &JoinedZone) -> bool {
 }
 
 /// On the leader of a zone with a witness, records the index that all data members have, if it has advanced enough.
-pub async fn record_replicated_index(joined: &JoinedZone) -> Result<()> {
+pub(super) async fn record_replicated_index(joined: &JoinedZone) -> Result<()> {
     let status = joined.zone().group().status();
     if joined.is_witness() || !status.membership.has_witness() {
         return Ok(());
@@ -101,7 +101,7 @@ fn recorded_index(joined: &JoinedZone) -> Result<Option<u64>> {
 }
 
 /// Returns the error for an operation that needs a data member.
-pub fn witness_error(what: &str) -> Error {
+pub(super) fn witness_error(what: &str) -> Error {
     Error::Unavailable(format!("a witness has none of the zone's files: {what}"))
 }
 

@@ -42,7 +42,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 const MAX_EVENTS: usize = 512;
 
 /// A zone's recent changes and their watchers.
-pub struct ChangeFeed {
+pub(crate) struct ChangeFeed {
     ring: Mutex<Ring>,
     /// The index after the last applied entry. `None` once the zone is closed.
     next: watch::Sender<Option<u64>>,
@@ -154,7 +154,7 @@ impl Drop for Watcher {
 
 impl ChangeFeed {
     /// Creates an empty feed.
-    pub fn new() -> Arc<ChangeFeed> {
+    pub(super) fn new() -> Arc<ChangeFeed> {
         Arc::new(ChangeFeed {
             ring: Mutex::default(),
             next: watch::Sender::new(Some(0)),
@@ -163,13 +163,13 @@ impl ChangeFeed {
     }
 
     /// Sets the index of the first entry that the feed will receive.
-    pub fn begin(&self, next: u64) {
+    pub(super) fn begin(&self, next: u64) {
         self.ring.lock().floor = next;
         self.next.send_replace(Some(next));
     }
 
     /// The names that were removed from entry `from` on, oldest first, each with its event's `next`.
-    pub fn removed_names(&self, from: u64) -> Vec<(u64, NamedChange)> {
+    pub(super) fn removed_names(&self, from: u64) -> Vec<(u64, NamedChange)> {
         let ring = self.ring.lock();
         let done = ring.events.iter().filter(|event| event.next > from).map(|event| (event.next, event));
         let names = done.chain([(u64::MAX, &ring.building)]).flat_map(|(next, event)| {
@@ -179,7 +179,7 @@ impl ChangeFeed {
     }
 
     /// Forgets all but the newest changes, unless somebody is watching.
-    pub fn shrink(&self) {
+    pub(super) fn shrink(&self) {
         if self.watchers.load(Ordering::Acquire) == 0 {
             let mut ring = self.ring.lock();
             ring.evict_to(DORMANT_RING_BYTES);
@@ -188,13 +188,13 @@ impl ChangeFeed {
     }
 
     /// Ends all watch streams.
-    pub fn close(&self) {
+    pub(super) fn close(&self) {
         self.next.send_replace(None);
     }
 
     /// Streams the changes from the index `from`, or from now. Returns `None` if there are too many watchers or the
     /// feed is closed.
-    pub fn watch(self: &Arc<ChangeFeed>, from: Option<u64>) -> Option<BoxStream<WatchEvent>> {
+    fn watch(self: &Arc<ChangeFeed>, from: Option<u64>) -> Option<BoxStream<WatchEvent>> {
         if self.watchers.fetch_add(1, Ordering::AcqRel) >= MAX_WATCHERS {
             self.watchers.fetch_sub(1, Ordering::AcqRel);
             return None;
@@ -219,7 +219,7 @@ impl ChangeFeed {
 }
 
 /// A listener that records changes in the feed and forwards them to another listener.
-pub struct FeedListener {
+pub(crate) struct FeedListener {
     /// The wrapped listener.
     pub listener: Arc<dyn Listener>,
     /// The feed.

@@ -84,23 +84,23 @@ pub(crate) struct RecentChanges {
 }
 
 impl RecentChanges {
-    pub fn new(feed: Arc<ChangeFeed>) -> RecentChanges {
+    pub(super) fn new(feed: Arc<ChangeFeed>) -> RecentChanges {
         RecentChanges { feed, names: NameCache::default() }
     }
 
-    pub fn feed(&self) -> &Arc<ChangeFeed> {
+    pub(super) fn feed(&self) -> &Arc<ChangeFeed> {
         &self.feed
     }
 
     /// Frees the memory that a dormant zone does not need.
-    pub fn shrink(&self) {
+    pub(super) fn shrink(&self) {
         self.feed.shrink();
         self.names.clear();
     }
 
     /// The changes in `events`, with paths. Changes of files that no longer have any name are left out. Blocks, so
     /// it must not be called from a task.
-    pub fn with_paths(&self, zone: &RaftZone, events: &[WatchEvent]) -> Result<Vec<PathChange>> {
+    pub(super) fn with_paths(&self, zone: &RaftZone, events: &[WatchEvent]) -> Result<Vec<PathChange>> {
         let (Some(first), Some(last)) = (events.first(), events.last()) else { return Ok(Vec::new()) };
         if events.len() > 1 {
             zone.replica().wait_applied(last.next.saturating_sub(1), APPLY_TIME);

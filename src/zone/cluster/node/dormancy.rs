@@ -41,7 +41,7 @@ pub(crate) struct Dormancy {
 }
 
 impl Dormancy {
-    pub fn new() -> Dormancy {
+    pub(super) fn new() -> Dormancy {
         Dormancy { opened: Instant::now(), interval_ms: AtomicU64::new(0), inventory_version: AtomicU64::new(0) }
     }
 }

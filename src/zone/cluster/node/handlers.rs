@@ -26,8 +26,8 @@ use crate::cluster::replication::serving::{self, Gaps};
 use crate::cluster::replication::{Part, Ranges, room};
 use crate::cluster::rpc::links::Frames;
 use crate::cluster::rpc::{
-    Admission, BlobRange, BoxStream, Caller, JoinRequest, Joined, Padded, Peer, PeerAuthorizer, Proposal, Resolved,
-    RpcFuture, SnapshotHead, ZoneAddress,
+    Admission, BlobRange, BoxStream, Caller, JoinRequest, Joined, Padded, Peer, PeerAuthorizer, Proposal, RpcFuture,
+    SnapshotHead, ZoneAddress,
 };
 use crate::cluster::{raft, rpc};
 
@@ -400,11 +400,11 @@ impl Peer for ZoneNode {
         })
     }
 
-    fn resolve(&self, zone: ZoneId, _components: Vec<Vec<u8>>) -> RpcFuture<'_, Resolved> {
+    fn resolve(&self, zone: ZoneId, _components: Vec<Vec<u8>>) -> RpcFuture<'_, ZoneAddress> {
         Box::pin(async move {
             let joined = self.find_zone(zone)?;
             let ca = Fingerprint::of(joined.identity().ca());
-            Ok(Resolved::Here(ZoneAddress { zone, addresses: self.addresses(), ca }))
+            Ok(ZoneAddress { zone, addresses: self.addresses(), ca })
         })
     }
 }

@@ -31,7 +31,7 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of groups that start to quiesce in one tick.
 const MAX_OFFERS: usize = 16;
 /// How often a zone's background tasks run while it is quiescent, but not dormant.
-pub const QUIESCENT_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const QUIESCENT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One follower of a quiescent group led by this node: the zone, the follower and this node's vote.
 type Follower = (Arc<JoinedZone>, MemberId, Vote);
@@ -40,7 +40,7 @@ type Follower = (Arc<JoinedZone>, MemberId, Vote);
 type Carrier = Arc<Mutex<Option<PeerClient>>>;
 
 /// Runs until the node is dropped.
-pub async fn run(node: Weak<ZoneNode>) {
+pub(super) async fn run(node: Weak<ZoneNode>) {
     let (mut last_sent, mut pause) = (Instant::now(), EMPTY_TICK);
     let mut pacer = Pacer::new();
     let mut carriers: HashMap<ProcessId, Carrier> = HashMap::new();
@@ -84,13 +84,13 @@ fn quiesce_idle(zones: &[Arc<JoinedZone>], process: ProcessId, now: Instant) -> 
 
 /// Waits while a zone is quiescent: for at most [`QUIESCENT_INTERVAL`], or for its next turn if it is dormant. That can
 /// take many minutes, so a task with work left uses [`wait_until_awake`].
-pub async fn wait_while_quiescent(zone: &Weak<JoinedZone>) {
+pub(crate) async fn wait_while_quiescent(zone: &Weak<JoinedZone>) {
     let turn = zone.upgrade().and_then(|joined| dormancy::until_turn(&joined));
     wait_until_awake(zone, turn.unwrap_or(QUIESCENT_INTERVAL)).await;
 }
 
 /// Waits while a zone is quiescent, for at most `timeout`.
-pub async fn wait_until_awake(zone: &Weak<JoinedZone>, timeout: Duration) {
+pub(crate) async fn wait_until_awake(zone: &Weak<JoinedZone>, timeout: Duration) {
     let Some(rest) = zone.upgrade().map(|joined| joined.zone().group().rest().clone()) else { return };
     // A timeout is a normal outcome.
     let _ = tokio::time::timeout(timeout, rest.awake()).await;

@@ -54,13 +54,10 @@ use crate::cluster::rpc::{CallError, JoinClient, Limits, ServedZones, Server, Se
 use crate::cluster::store::ObjectAccess;
 use crate::wal::Wal;
 
-pub use crate::cluster::rpc::{NamedChange, WatchEvent};
-pub use change_paths::PathChange;
 pub use failed::FailedZone;
 pub use joined::{Delegation, JoinedZone, MemberStatus, ZoneReport};
 pub use orphans::upload_key;
-pub use probe::Probe;
-pub use probe::is_quorum_stalled;
+pub use probe::{Probe, is_quorum_stalled};
 pub use rejected::Rejections;
 pub use stored::{StoredZone, stored_zones};
 pub use zone_dirs::ZoneFiles;

@@ -39,7 +39,7 @@ const UPLOAD_KEEP_SECS: i64 = 24 * 3600;
 
 /// Returns those of `inodes` that programs on this node use, after waiting for `applied` entries to be applied. Must
 /// not be called from an async task.
-pub fn in_use(joined: &JoinedZone, inodes: Vec<Ino>, applied: u64) -> Vec<Ino> {
+pub(super) fn in_use(joined: &JoinedZone, inodes: Vec<Ino>, applied: u64) -> Vec<Ino> {
     if applied > 0 && !joined.zone().replica().wait_applied(applied - 1, CATCH_UP_TIMEOUT) {
         // An error would count as silence, which in the end frees the files that programs here have open.
         return inodes;
@@ -128,7 +128,7 @@ impl Tracker {
 }
 
 /// Reclaims orphans until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>) {
+pub(super) async fn run(zone: Weak<JoinedZone>) {
     let mut tracker = Tracker::default();
     loop {
         tokio::time::sleep(TICK).await;

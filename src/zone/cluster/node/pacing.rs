@@ -33,13 +33,13 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    pub fn new() -> Pacer {
+    pub(super) fn new() -> Pacer {
         Pacer { last_wake: Instant::now(), window: MIN_AWAKE }
     }
 
     /// Wakes the groups that lack heartbeats or whose turn has come. Returns whether there were any. `delay` is how
     /// late the runtime has started this tick.
-    pub fn tick(&mut self, zones: &[Arc<JoinedZone>], now: Instant, delay: Duration) -> bool {
+    pub(super) fn tick(&mut self, zones: &[Arc<JoinedZone>], now: Instant, delay: Duration) -> bool {
         let window = if delay > OVERLOAD_DELAY { self.window / 2 } else { self.window + 1 };
         self.window = window.clamp(MIN_AWAKE, MAX_AWAKE);
         let awake = end_turns(zones, now);

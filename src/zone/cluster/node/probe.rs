@@ -57,7 +57,7 @@ pub(crate) struct Round {
 pub(crate) struct Probes(Mutex<Option<(Instant, Round)>>);
 
 impl Probes {
-    pub fn latest(&self) -> Round {
+    pub(super) fn latest(&self) -> Round {
         let latest = self.0.lock();
         latest.as_ref().filter(|(at, _)| at.elapsed() < MAX_AGE).map(|(_, round)| round.clone()).unwrap_or_default()
     }

@@ -46,7 +46,7 @@ const LATE_TEXT_DAYS: u32 = 30;
 const MAX_NAME_BYTES: usize = 200;
 
 /// The directory of rejected changes, which all zones of a node share.
-pub struct RejectedDir {
+pub(crate) struct RejectedDir {
     path: PathBuf,
     content: Arc<dyn ContentStore>,
     clock: Arc<dyn Clock>,
@@ -75,7 +75,7 @@ impl Rejections {
 }
 
 /// Receives the rejected changes of one zone.
-pub struct ZoneRejections {
+pub(crate) struct ZoneRejections {
     pub dir: Arc<RejectedDir>,
     pub listeners: Weak<dyn Listeners>,
     pub id: ZoneId,
@@ -310,7 +310,7 @@ fn bytes_in(dir: &Path) -> u64 {
 }
 
 impl RejectedDir {
-    pub fn new(path: PathBuf, content: Arc<dyn ContentStore>, clock: Arc<dyn Clock>) -> RejectedDir {
+    pub(super) fn new(path: PathBuf, content: Arc<dyn ContentStore>, clock: Arc<dyn Clock>) -> RejectedDir {
         // Their texts are copied again.
         for entry in fs::read_dir(&path).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with(INCOMPLETE) {
@@ -321,7 +321,7 @@ impl RejectedDir {
     }
 
     /// Counts the rejections that the user has not deleted.
-    pub fn rejections(&self) -> Rejections {
+    pub(super) fn rejections(&self) -> Rejections {
         let mut counts = BTreeMap::new();
         let mut late_counts = BTreeMap::new();
         let names = state_file::list(&self.path);

@@ -16,7 +16,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1800);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Cleans up until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>) {
+pub(super) async fn run(zone: Weak<JoinedZone>) {
     let Some(wake) = zone.upgrade().map(|joined| joined.zone().unfinished.wake.clone()) else { return };
     loop {
         // Either way, the next pass finds out what is due.

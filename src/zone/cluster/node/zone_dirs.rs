@@ -71,14 +71,14 @@ pub struct ZoneFiles {
 
 impl ZoneRecord {
     /// Returns the zone's id.
-    pub fn zone(&self) -> ZoneId {
+    pub(crate) fn zone(&self) -> ZoneId {
         ZoneId(self.id)
     }
 }
 
 /// The `zones` directory, which has one subdirectory per zone.
 #[derive(Clone)]
-pub struct ZoneDirs {
+pub(crate) struct ZoneDirs {
     path: PathBuf,
     /// Held while an index is allocated, because concurrent joins must not get the same one.
     allocating: Arc<Mutex<()>>,
@@ -98,17 +98,17 @@ fn read_trashed(dir: &Path) -> io::Result<Option<i64>> {
 
 impl ZoneDirs {
     /// Uses `path`, which is created when first needed.
-    pub fn new(path: PathBuf) -> ZoneDirs {
+    pub(super) fn new(path: PathBuf) -> ZoneDirs {
         ZoneDirs { path, allocating: Arc::default() }
     }
 
     /// Returns the path of a zone's directory.
-    pub fn of(&self, index: ZoneIndex) -> PathBuf {
+    pub(super) fn of(&self, index: ZoneIndex) -> PathBuf {
         self.path.join(index.to_string())
     }
 
     /// Lists all zones by index. A zone whose files cannot be read is listed with the error.
-    pub fn list(&self) -> Result<Vec<(ZoneIndex, Result<ZoneFiles>)>> {
+    pub(super) fn list(&self) -> Result<Vec<(ZoneIndex, Result<ZoneFiles>)>> {
         let entries = match fs::read_dir(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             other => other.map_err(failed("read", &self.path))?,
@@ -125,7 +125,7 @@ impl ZoneDirs {
     }
 
     /// Returns the id and name of a damaged zone, as far as they can be read.
-    pub fn hints(&self, index: ZoneIndex) -> (Option<ZoneId>, Option<String>) {
+    pub(super) fn hints(&self, index: ZoneIndex) -> (Option<ZoneId>, Option<String>) {
         let dir = self.path.join(index.to_string());
         let record = fs::read(dir.join(RECORD)).ok();
         let record = record.and_then(|bytes| model::decode::<ZoneRecord>("zone record", &bytes).ok());
@@ -137,7 +137,7 @@ impl ZoneDirs {
     }
 
     /// Reads a zone's directory.
-    pub fn read_one(&self, index: ZoneIndex) -> Result<ZoneFiles> {
+    pub(crate) fn read_one(&self, index: ZoneIndex) -> Result<ZoneFiles> {
         self.read(&self.path.join(index.to_string()))
     }
 
@@ -161,7 +161,7 @@ impl ZoneDirs {
     }
 
     /// Allocates an index that this node has never used.
-    pub fn next_index(&self) -> Result<ZoneIndex> {
+    pub(super) fn next_index(&self) -> Result<ZoneIndex> {
         let _allocating = self.allocating.lock();
         fs::create_dir_all(&self.path).map_err(failed("create", &self.path))?;
         let path = self.path.join(LAST_INDEX);
@@ -182,7 +182,7 @@ impl ZoneDirs {
 
     /// Creates a zone's directory. If `import_parent` names a parent zone, the zone counts as being imported until
     /// [`ZoneDirs::finish_import`] is called.
-    pub fn add(&self, index: ZoneIndex, files: &ZoneFiles, import_parent: Option<[u8; 16]>) -> Result<()> {
+    pub(super) fn add(&self, index: ZoneIndex, files: &ZoneFiles, import_parent: Option<[u8; 16]>) -> Result<()> {
         let (dir, new) = (self.path.join(index.to_string()), self.path.join(format!("{index}.new")));
         let _ = fs::remove_dir_all(&new);
         fs::create_dir_all(&new).map_err(failed("create", &new))?;
@@ -202,12 +202,12 @@ impl ZoneDirs {
     }
 
     /// Replaces this node's certificate.
-    pub fn renew(&self, index: ZoneIndex, certificate: &[u8]) -> Result<()> {
+    pub(crate) fn renew(&self, index: ZoneIndex, certificate: &[u8]) -> Result<()> {
         replace(&self.of(index), CERTIFICATE, certificate)
     }
 
     /// Appends an incarnation id to the zone's history, and returns the retained history.
-    pub fn add_incarnation(&self, index: ZoneIndex, number: u64) -> Result<Vec<u64>> {
+    pub(super) fn add_incarnation(&self, index: ZoneIndex, number: u64) -> Result<Vec<u64>> {
         let dir = self.path.join(index.to_string());
         let path = dir.join(INCARNATIONS);
         // With another history, this node would count as an outdated copy for good.
@@ -229,18 +229,18 @@ impl ZoneDirs {
     }
 
     /// Returns the parent zone's id if the zone's import has not finished.
-    pub fn import_parent(&self, index: ZoneIndex) -> Option<[u8; 16]> {
+    pub(super) fn import_parent(&self, index: ZoneIndex) -> Option<[u8; 16]> {
         read_import_parent(&self.of(index)).inspect_err(|error| tracing::error!("{error}")).ok()?
     }
 
     /// Records that the zone's import has finished.
-    pub fn finish_import(&self, index: ZoneIndex) -> Result<()> {
+    pub(super) fn finish_import(&self, index: ZoneIndex) -> Result<()> {
         let path = self.path.join(index.to_string()).join(IMPORTING);
         fs::remove_file(&path).map_err(failed("remove", &path))
     }
 
     /// Records when a zone was moved to the trash, or clears the record.
-    pub fn set_trashed(&self, index: ZoneIndex, since: Option<i64>) -> Result<()> {
+    pub(super) fn set_trashed(&self, index: ZoneIndex, since: Option<i64>) -> Result<()> {
         let dir = self.path.join(index.to_string());
         if let Some(since) = since {
             return replace(&dir, TRASHED, format!("{since}\n").as_bytes());
@@ -253,7 +253,7 @@ impl ZoneDirs {
     }
 
     /// Returns the Unix time at which a zone was moved to the trash, if it is there.
-    pub fn trashed(&self, index: ZoneIndex) -> Option<i64> {
+    pub(super) fn trashed(&self, index: ZoneIndex) -> Option<i64> {
         read_trashed(&self.of(index)).inspect_err(|error| tracing::error!("{error}")).ok()?
     }
 
@@ -262,14 +262,14 @@ impl ZoneDirs {
     }
 
     /// Irrevocably marks a zone for deletion. Call [`ZoneDirs::clear`] once its other data is deleted.
-    pub fn mark_deleted(&self, index: ZoneIndex) -> Result<()> {
+    pub(super) fn mark_deleted(&self, index: ZoneIndex) -> Result<()> {
         let dir = self.path.join(index.to_string());
         fs::rename(&dir, self.deleted_path(index)).map_err(failed("remove", &dir))?;
         sync_dir(&self.path)
     }
 
     /// Lists the zones that are marked for deletion.
-    pub fn list_deleted(&self) -> Result<Vec<ZoneIndex>> {
+    pub(super) fn list_deleted(&self) -> Result<Vec<ZoneIndex>> {
         let entries = match fs::read_dir(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             other => other.map_err(failed("read", &self.path))?,
@@ -284,7 +284,7 @@ impl ZoneDirs {
     }
 
     /// Deletes the directory of a zone that is marked for deletion.
-    pub fn clear(&self, index: ZoneIndex) -> Result<()> {
+    pub(super) fn clear(&self, index: ZoneIndex) -> Result<()> {
         let deleted_path = self.deleted_path(index);
         fs::remove_dir_all(&deleted_path).map_err(failed("remove", &deleted_path))
     }

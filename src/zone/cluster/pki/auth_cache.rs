@@ -20,11 +20,11 @@ struct Known {
 
 /// Callers that were verified to be members.
 #[derive(Default)]
-pub struct PeerAuthCache(Mutex<Known>);
+pub(crate) struct PeerAuthCache(Mutex<Known>);
 
 impl PeerAuthCache {
     /// Returns whether `caller` is a member. On a cache miss, `lookup` checks the replica's state.
-    pub fn admits(&self, replica: &Replica, caller: &Caller, lookup: impl FnOnce() -> Result<bool>) -> bool {
+    pub(crate) fn admits(&self, replica: &Replica, caller: &Caller, lookup: impl FnOnce() -> Result<bool>) -> bool {
         // The count is incremented after each change, so a lookup made after this read is at least as new.
         let records = replica.record_changes();
         {

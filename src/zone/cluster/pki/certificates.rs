@@ -38,7 +38,7 @@ const MAX_PEM: usize = 64 << 10;
 
 /// Why a key, certificate or signing request was rejected or could not be created.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum PkiError {
+pub(crate) enum PkiError {
     /// The signing request is invalid.
     #[error("invalid certificate signing request: {0}")]
     Request(String),
@@ -54,18 +54,18 @@ pub enum PkiError {
 }
 
 /// A zone's certificate authority, including its private key.
-pub struct ZoneCa {
+pub(crate) struct ZoneCa {
     zone: ZoneId,
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
 }
 
 /// A node's private key for one zone. It never leaves the node.
-pub struct NodeKey(KeyPair);
+pub(crate) struct NodeKey(KeyPair);
 
 /// The fields of a member's certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PeerCertificate {
+pub(crate) struct PeerCertificate {
     /// The zone's id.
     pub zone: ZoneId,
     /// The member's id.
@@ -84,7 +84,7 @@ pub struct PeerCertificate {
 
 /// A node's credentials in one zone: its key, its certificate and the CA's certificate.
 #[derive(Clone)]
-pub struct NodeIdentity {
+pub(crate) struct NodeIdentity {
     certificate: PeerCertificate,
     chain: Vec<CertificateDer<'static>>,
     key: Arc<PrivatePkcs8KeyDer<'static>>,
@@ -93,7 +93,7 @@ pub struct NodeIdentity {
 
 impl ZoneCa {
     /// Creates the CA of a new zone. Fails only if the random number generator fails or the clock is out of range.
-    pub fn create(zone: ZoneId, clock: &dyn Clock) -> Result<ZoneCa, PkiError> {
+    pub(crate) fn create(zone: ZoneId, clock: &dyn Clock) -> Result<ZoneCa, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ED25519).map_err(creation_failed)?;
         let mut params = params(&zone.dns_name(), clock, CA_VALIDITY)?;
         // The CA may sign members only, never another CA.
@@ -104,12 +104,12 @@ impl ZoneCa {
     }
 
     /// Returns the certificate and private key as PEM. The result must be kept secret.
-    pub fn to_pem(&self) -> String {
+    pub(crate) fn to_pem(&self) -> String {
         format!("{}{}", certificate_pem(&self.certificate), self.issuer.key().serialize_pem())
     }
 
     /// Parses the output of [`ZoneCa::to_pem`], and verifies that the key matches the certificate.
-    pub fn from_pem(text: &str) -> Result<ZoneCa, PkiError> {
+    pub(crate) fn from_pem(text: &str) -> Result<ZoneCa, PkiError> {
         let key = read_key(text)?;
         let certificate = read_certificate(text)?;
         let zone = parse_ca(&certificate, |parsed| {
@@ -124,17 +124,19 @@ impl ZoneCa {
     }
 
     /// Returns the zone's id.
-    pub fn zone(&self) -> ZoneId {
+    #[cfg(test)]
+    fn zone(&self) -> ZoneId {
         self.zone
     }
 
     /// Returns the CA's certificate, DER.
-    pub fn certificate(&self) -> &[u8] {
+    pub(crate) fn certificate(&self) -> &[u8] {
         &self.certificate
     }
 
     /// Returns the fingerprint of the CA's certificate, which invitations pin.
-    pub fn fingerprint(&self) -> Fingerprint {
+    #[cfg(test)]
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.certificate)
     }
 
@@ -144,7 +146,7 @@ impl ZoneCa {
     /// responsible for authorising the requester.
     ///
     /// `prove` computes membership proofs, for the subject's organizational unit, from the fingerprint of that key.
-    pub fn sign(
+    pub(crate) fn sign(
         &self,
         csr: &[u8],
         member: MemberId,
@@ -174,27 +176,27 @@ impl fmt::Debug for ZoneCa {
 
 impl NodeKey {
     /// Generates a key.
-    pub fn create() -> Result<NodeKey, PkiError> {
+    pub(crate) fn create() -> Result<NodeKey, PkiError> {
         KeyPair::generate_for(&PKCS_ED25519).map(NodeKey).map_err(creation_failed)
     }
 
     /// Returns the key as PEM, for a file that only this node can read.
-    pub fn to_pem(&self) -> String {
+    pub(crate) fn to_pem(&self) -> String {
         self.0.serialize_pem()
     }
 
     /// Parses the output of [`NodeKey::to_pem`].
-    pub fn from_pem(text: &str) -> Result<NodeKey, PkiError> {
+    pub(crate) fn from_pem(text: &str) -> Result<NodeKey, PkiError> {
         read_key(text).map(NodeKey)
     }
 
     /// SHA-256 of the public key.
-    pub fn fingerprint(&self) -> Fingerprint {
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(self.0.public_key_raw())
     }
 
     /// Creates a PKCS#10 signing request for this key, in DER.
-    pub fn csr(&self) -> Result<Vec<u8>, PkiError> {
+    pub(crate) fn csr(&self) -> Result<Vec<u8>, PkiError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         Ok(params.serialize_request(&self.0).map_err(creation_failed)?.der().to_vec())
@@ -202,7 +204,7 @@ impl NodeKey {
 
     /// Combines this key with its certificate for use in TLS. The certificate must be for this key, signed by `ca`, and
     /// currently valid. Both are DER.
-    pub fn identity(&self, certificate: &[u8], ca: &[u8], clock: &dyn Clock) -> Result<NodeIdentity, PkiError> {
+    pub(crate) fn identity(&self, certificate: &[u8], ca: &[u8], clock: &dyn Clock) -> Result<NodeIdentity, PkiError> {
         let peer = PeerCertificate::verify(certificate, ca, clock)?;
         let (_, parsed) = X509Certificate::from_der(certificate).map_err(bad_certificate)?;
         if parsed.public_key().subject_public_key.data.as_ref() != self.0.public_key_raw() {
@@ -228,7 +230,7 @@ impl fmt::Debug for NodeKey {
 impl PeerCertificate {
     /// Verifies that `ca` signed the certificate for a member of its zone, and that it is currently valid. Both are
     /// DER.
-    pub fn verify(der: &[u8], ca: &[u8], clock: &dyn Clock) -> Result<PeerCertificate, PkiError> {
+    pub(crate) fn verify(der: &[u8], ca: &[u8], clock: &dyn Clock) -> Result<PeerCertificate, PkiError> {
         let certificate = PeerCertificate::parse(der)?;
         let ca = CertificateDer::from(ca.to_vec());
         let zone = parse_ca(&ca, |_| Ok(()))?;
@@ -244,12 +246,12 @@ impl PeerCertificate {
     }
 
     /// Returns the zone that a certificate names, without verifying the signature.
-    pub fn zone_of(der: &[u8]) -> Option<ZoneId> {
+    pub(crate) fn zone_of(der: &[u8]) -> Option<ZoneId> {
         PeerCertificate::parse(der).ok().map(|parsed| parsed.zone)
     }
 
     /// Parses a certificate without verifying the signature.
-    pub fn parse(der: &[u8]) -> Result<PeerCertificate, PkiError> {
+    pub(crate) fn parse(der: &[u8]) -> Result<PeerCertificate, PkiError> {
         let parsed = parse_certificate(der)?;
         let names = parsed.subject_alternative_name().map_err(bad_certificate)?;
         let name = match names.map(|names| names.value.general_names.as_slice()) {
@@ -274,13 +276,13 @@ impl PeerCertificate {
 
 impl PeerCertificate {
     /// Returns the certificate's lifetime in seconds, excluding the backdating.
-    pub fn lifetime_s(&self) -> i64 {
+    pub(super) fn lifetime_s(&self) -> i64 {
         self.not_after_s.saturating_sub(self.not_before_s).saturating_sub(SKEW.whole_seconds())
     }
 
     /// Returns whether the certificate should be renewed: two thirds of its lifetime have passed, or it is not valid
     /// yet because it was issued with a wrong clock.
-    pub fn is_due(&self, now: Timestamp) -> bool {
+    pub(super) fn is_due(&self, now: Timestamp) -> bool {
         let left = self.not_after_s.saturating_sub(now.sec);
         now.sec < self.not_before_s || left.saturating_mul(RENEWAL_PART) < self.lifetime_s()
     }
@@ -288,17 +290,18 @@ impl PeerCertificate {
 
 impl NodeIdentity {
     /// Returns the parsed certificate.
-    pub fn certificate(&self) -> &PeerCertificate {
+    pub(crate) fn certificate(&self) -> &PeerCertificate {
         &self.certificate
     }
 
     /// Returns the certificate, DER.
-    pub fn certificate_der(&self) -> &[u8] {
+    #[cfg(test)]
+    fn certificate_der(&self) -> &[u8] {
         self.chain.first().map_or(&[], |der| der)
     }
 
     /// Returns the CA's certificate, DER.
-    pub fn ca(&self) -> &[u8] {
+    pub(crate) fn ca(&self) -> &[u8] {
         &self.ca
     }
 

@@ -103,14 +103,14 @@ fn parse_hex<const N: usize>(text: &str) -> Result<[u8; N], ParseIdError> {
 /// MACs in a certificate which prove that its signer knew zone secrets that removed members do not. Zero marks an
 /// unused slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
-pub struct MembershipProofs([u64; MembershipProofs::MAX]);
+pub(crate) struct MembershipProofs([u64; MembershipProofs::MAX]);
 
 impl MembershipProofs {
     /// Maximum number of proofs in a certificate.
-    pub const MAX: usize = 16;
+    pub(super) const MAX: usize = 16;
 
     /// Returns whether the set contains this proof.
-    pub fn has(&self, proof: u64) -> bool {
+    pub(super) fn has(&self, proof: u64) -> bool {
         proof != 0 && self.0.contains(&proof)
     }
 

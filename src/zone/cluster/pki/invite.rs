@@ -17,7 +17,7 @@ const FIXED_LEN: usize = 1 + 16 + 32 + 32 + 8 + 1;
 /// Maximum length of an invitation's text, in bytes.
 pub(crate) const MAX_TEXT: usize = 4 << 10;
 /// Maximum number of addresses of a node or in an invitation.
-pub const MAX_ADDRESSES: usize = 16;
+pub(crate) const MAX_ADDRESSES: usize = 16;
 /// Maximum length of a zone's or member's name, in bytes.
 pub(crate) const MAX_NAME: usize = 255;
 
@@ -27,12 +27,12 @@ pub struct Token(pub [u8; 32]);
 
 /// The hash of a token. A zone stores only this, so reading its metadata does not reveal usable tokens.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct TokenHash(pub [u8; 32]);
+pub(crate) struct TokenHash(pub [u8; 32]);
 
 /// Everything that a node needs to join a zone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Invite {
-    /// Between 1 and [`MAX_ADDRESSES`] member addresses as `HOST:PORT`, in order of preference.
+    /// Between 1 and `MAX_ADDRESSES` member addresses as `HOST:PORT`, in order of preference.
     pub addresses: Vec<String>,
     /// The zone's id.
     pub zone: ZoneId,
@@ -77,14 +77,14 @@ pub enum InviteError {
 
 impl Token {
     /// Generates a token. Fails only if the system's random number generator does.
-    pub fn create() -> Result<Token, InviteError> {
+    pub(crate) fn create() -> Result<Token, InviteError> {
         let mut bytes = [0; 32];
         SystemRandom::new().fill(&mut bytes).map_err(|_| InviteError::Make("no random numbers".into()))?;
         Ok(Token(bytes))
     }
 
     /// Returns the hash that the zone stores.
-    pub fn hash(&self) -> TokenHash {
+    pub(crate) fn hash(&self) -> TokenHash {
         TokenHash(sha256(&[b"nexus invite token 1", &self.0]))
     }
 }
@@ -248,13 +248,13 @@ fn checksum(addresses: &str, payload: &[u8]) -> u32 {
 }
 
 /// Returns whether `name` is a valid zone or member name: 1 to 255 bytes without control characters.
-pub fn check_name(name: &str) -> bool {
+pub(crate) fn check_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= MAX_NAME && !name.chars().any(char::is_control)
 }
 
 /// Returns whether `text` is `HOST:PORT`: a DNS name, an IPv4 address or a bracketed IPv6 address, and a port from 1 to
 /// 65535.
-pub fn check_address(text: &str) -> bool {
+pub(crate) fn check_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let digits = !port.is_empty() && port.len() <= 5 && port.bytes().all(|byte| byte.is_ascii_digit());
     if !digits || port.starts_with('0') || port.parse::<u16>().is_err() {

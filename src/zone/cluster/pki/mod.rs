@@ -10,6 +10,8 @@ pub(crate) mod renewal;
 pub(crate) mod testing;
 pub(crate) mod tls;
 
-pub use certificates::{NodeIdentity, NodeKey, PeerCertificate, PkiError, ZoneCa};
-pub use identity::{Fingerprint, MembershipProofs, ParseIdError, ZoneId};
-pub use invite::{Invite, InviteError, MAX_ADDRESSES, Token, TokenHash, check_address, check_name};
+pub(crate) use certificates::{NodeIdentity, NodeKey, PeerCertificate, PkiError, ZoneCa};
+pub(crate) use identity::MembershipProofs;
+pub use identity::{Fingerprint, ZoneId};
+pub use invite::{Invite, Token};
+pub(crate) use invite::{MAX_ADDRESSES, TokenHash, check_address, check_name};

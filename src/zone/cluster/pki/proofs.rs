@@ -21,36 +21,36 @@ const SECRETS_KEY: &str = "zone/secrets";
 
 /// A zone's secrets. Empty until the first member is removed.
 #[derive(Default)]
-pub struct Secrets(Vec<[u8; 32]>);
+pub(crate) struct Secrets(Vec<[u8; 32]>);
 
 impl Secrets {
     /// Reads the secrets from `state`.
-    pub fn of(state: &dyn MetaRead) -> Result<Secrets> {
+    pub(crate) fn of(state: &dyn MetaRead) -> Result<Secrets> {
         Ok(Secrets(read(state, SECRETS_KEY)?.unwrap_or_default()))
     }
 
     /// Reads the secrets from a replica's latest state.
-    pub fn here(replica: &Replica) -> Result<Secrets> {
+    pub(crate) fn here(replica: &Replica) -> Result<Secrets> {
         let mut secrets = Secrets::default();
         replica.state().read(&mut |state| Secrets::of(state).map(|found| secrets = found))?;
         Ok(secrets)
     }
 
     /// Returns the command that adds a new secret. Propose it only once the removed member no longer receives the log.
-    pub fn renewed(mut self) -> Result<Command> {
+    pub(crate) fn renewed(mut self) -> Result<Command> {
         self.0.insert(0, crate::cluster::node::random()?);
         self.0.truncate(MembershipProofs::MAX);
         Ok(Command::SetSys { key: SECRETS_KEY.to_owned(), value: Some(model::encode(&self.0)?.to_vec()) })
     }
 
     /// Computes the proofs for a new certificate.
-    pub fn prove(&self, member: MemberId, key: &Fingerprint) -> MembershipProofs {
+    pub(crate) fn prove(&self, member: MemberId, key: &Fingerprint) -> MembershipProofs {
         self.0.iter().map(|secret| proof(secret, member, key)).collect()
     }
 
     /// Returns whether the caller's certificate was signed by a node that was still a member after the last known
     /// removal.
-    pub fn admit(&self, caller: &Caller) -> bool {
+    pub(crate) fn admit(&self, caller: &Caller) -> bool {
         self.0.first().is_none_or(|secret| caller.proofs.has(proof(secret, caller.member, &caller.key)))
     }
 }

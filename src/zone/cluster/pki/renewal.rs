@@ -26,7 +26,7 @@ const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(600), Duration
 const CHECKS_PER_LIFETIME: i64 = 20;
 
 /// The dependencies of the renewal task.
-pub struct Renewal {
+pub(crate) struct Renewal {
     zone_dirs: ZoneDirs,
     served: Arc<ServedZones>,
     clock: Arc<dyn Clock>,
@@ -34,14 +34,14 @@ pub struct Renewal {
 
 impl Renewal {
     /// Takes the dependencies from `node`.
-    pub fn new(node: &ZoneNode) -> Renewal {
+    pub(crate) fn new(node: &ZoneNode) -> Renewal {
         let (zone_dirs, served) = (node.zone_dirs.clone(), node.served.clone());
         Renewal { zone_dirs, served, clock: node.parts.clock.clone() }
     }
 }
 
 /// Loads this node's identity for a zone that is being opened, renewing the certificate if it is due.
-pub fn load_identity(
+pub(crate) fn load_identity(
     node: &ZoneNode,
     index: ZoneIndex,
     files: &ZoneFiles,
@@ -94,7 +94,7 @@ fn sign(
 }
 
 /// Renews the certificate whenever it is due, until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>, renewal: Renewal) {
+pub(crate) async fn run(zone: Weak<JoinedZone>, renewal: Renewal) {
     let renewal = Arc::new(renewal);
     let mut pause = CHECK_INTERVAL.1;
     loop {

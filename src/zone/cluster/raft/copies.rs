@@ -22,7 +22,7 @@ impl From<&BlobSlice> for Span {
 }
 
 /// A replication in progress. Calling it blocks until the replication has finished.
-pub type Copying = Box<dyn FnOnce() -> Result<()> + Send>;
+pub(crate) type Copying = Box<dyn FnOnce() -> Result<()> + Send>;
 
 /// Replicates content written on this member to other members.
 pub trait Copies: Send + Sync {
@@ -62,8 +62,10 @@ pub trait Copies: Send + Sync {
 
 /// A [`Copies`] that replicates nothing.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct NoCopies;
+#[cfg(test)]
+pub(crate) struct NoCopies;
 
+#[cfg(test)]
 impl Copies for NoCopies {
     fn begin(&self, _spans: Vec<Span>) -> Copying {
         Box::new(|| Ok(()))

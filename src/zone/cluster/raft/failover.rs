@@ -40,7 +40,7 @@ struct Candidate {
 }
 
 /// Picks a group's next leader and asks it to start an election. Each member has one.
-pub struct FastFailover {
+pub(crate) struct FastFailover {
     me: MemberId,
     group: Arc<dyn Consensus>,
     links: Arc<dyn Links>,
@@ -53,7 +53,7 @@ pub struct FastFailover {
 
 impl FastFailover {
     /// Creates the failover logic for the member `me`.
-    pub fn new(me: MemberId, group: Arc<dyn Consensus>, links: Arc<dyn Links>) -> FastFailover {
+    pub(super) fn new(me: MemberId, group: Arc<dyn Consensus>, links: Arc<dyn Links>) -> FastFailover {
         let reachability = Reachability::new(me, group.clone(), links.clone());
         FastFailover { me, group, links, running: Semaphore::new(1), checking: Semaphore::new(1), reachability }
     }
@@ -63,7 +63,7 @@ impl FastFailover {
     }
 
     /// Asks the most up-to-date voter to take over, if `leader` is the current leader and its process has exited.
-    pub async fn replace(&self, leader: MemberId) {
+    pub(super) async fn replace(&self, leader: MemberId) {
         let Ok(_running) = self.running.try_acquire() else { return };
         let status = self.group.status();
         let Some(member) = status.membership.members.get(&leader) else { return };
@@ -122,7 +122,7 @@ impl FastFailover {
 
     /// Transfers leadership before this member exits. Returns `true` if it is not the leader, or if another member
     /// leads within `at_most`.
-    pub async fn hand_over(&self, at_most: Duration) -> bool {
+    pub(crate) async fn hand_over(&self, at_most: Duration) -> bool {
         let status = self.group.status();
         if status.role != Role::Leader {
             return true;

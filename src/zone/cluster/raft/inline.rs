@@ -34,12 +34,12 @@ pub(crate) struct InlinePart {
 }
 
 impl InlinePart {
-    pub fn new(blob: BlobId, blob_offset: u64, bytes: Bytes) -> InlinePart {
+    pub(crate) fn new(blob: BlobId, blob_offset: u64, bytes: Bytes) -> InlinePart {
         let slice = BlobSlice { blob, blob_offset, len: bytes.len() as u64, crc: crc32c::crc32c(&bytes) };
         InlinePart { slice, bytes }
     }
 
-    pub fn is_intact(&self) -> bool {
+    pub(crate) fn is_intact(&self) -> bool {
         self.slice.len == self.bytes.len() as u64
             && self.slice.blob_offset.checked_add(self.slice.len).is_some()
             && self.slice.crc == crc32c::crc32c(&self.bytes)
@@ -47,12 +47,12 @@ impl InlinePart {
 }
 
 impl InlineContent {
-    pub fn encode(&self) -> Result<Bytes> {
+    pub(crate) fn encode(&self) -> Result<Bytes> {
         Ok([&[MARKER], encode("content", self)?.as_slice()].concat().into())
     }
 
     /// Decodes the content that a batch carries.
-    pub fn of(batch: &Batch) -> impl Iterator<Item = Result<InlineContent>> {
+    pub(crate) fn of(batch: &Batch) -> impl Iterator<Item = Result<InlineContent>> {
         let items = batch.commands.iter().take(count(batch));
         items.map(|(_, bytes)| decode("content", bytes.get(size_of_val(&MARKER)..).unwrap_or_default()))
     }

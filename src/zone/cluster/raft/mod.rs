@@ -14,7 +14,7 @@
 //! | `log` | Log entries, and their storage in the WAL. |
 //! | `inline` | Small content that travels in its log entry. |
 //! | `state` | The state machine, Raft snapshots and witnesses. |
-//! | `engine` | Implements [`Consensus`] with openraft, which no other module refers to. |
+//! | `engine` | Implements `Consensus` with openraft, which no other module refers to. |
 //! | `quiescence`, `failover` | Stop an idle group's timers; replace a leader that has exited or is unreachable. |
 //! | `reachability`, `outage_gate` | Tell a lost quorum from a slow or one-way link; refuse changes while it is lost. |
 
@@ -42,36 +42,48 @@ mod timeout;
 mod write_behind;
 mod zone;
 
-pub use consensus::{Consensus, GroupStatus, Role};
-pub use copies::{Copies, Copying, NoCopies, Span};
-pub use delegation::{holder_key, recall_key};
-pub use engine::{Group, GroupConfig, LogStore};
-pub use failover::FastFailover;
-pub use log::disk_full::DiskFullGate;
+pub(crate) use consensus::Consensus;
+pub use consensus::{GroupStatus, Role};
+#[cfg(test)]
+use copies::NoCopies;
+pub(crate) use copies::{Copies, Copying, Span};
+pub(crate) use delegation::{holder_key, recall_key};
+pub use engine::GroupConfig;
+pub(crate) use engine::{Group, LogStore};
+#[cfg(test)]
+use failover::FastFailover;
+#[cfg(test)]
+use log::disk_full::DiskFullGate;
 pub use log::entry::{Entry, Member, MemberId, Membership, Payload, Position, Vote};
-pub use log::flusher::{Flushed, Flusher};
-pub use log::group_log::{GroupLog, GroupState};
-pub use log::unapplied::UnappliedEntries;
-pub use messages::{Append, AppendReply, Link, Links, Refusal, TransferLeader, VoteReply, VoteRequest};
-pub use offline::{InFlight, LocalBranch, MergePause, ServedZone, Switch, check_no_nested_zones};
+pub(crate) use log::flusher::Flushed;
+pub use log::flusher::Flusher;
+pub use log::group_log::GroupLog;
+pub(crate) use messages::{Append, AppendReply, Link, Links, Refusal, TransferLeader, VoteReply, VoteRequest};
+pub(crate) use offline::ServedZone;
+pub use offline::{InFlight, LocalBranch, MergePause, check_no_nested_zones};
 pub(crate) use outage_gate::OutageGate;
-pub use pause::{LEASE as PAUSE_LEASE, Pause};
-pub use proposal::batch::{Batch, DedupResult, Session};
-pub use quiescence::{ProcessId, QuiesceOffer, Quiescence, QuiescenceConfig, Timers};
+pub(crate) use pause::LEASE as PAUSE_LEASE;
+pub use pause::Pause;
+#[cfg(test)]
+use proposal::batch::DedupResult;
+pub use proposal::batch::{Batch, Session};
+#[cfg(test)]
+pub(crate) use quiescence::QuiescenceConfig;
+pub(crate) use quiescence::{ProcessId, QuiesceOffer};
 pub(crate) use read::outage::is_in_contact;
 pub(crate) use saves::{MAX_KEPT_BYTES, OldText, Recovery, SaveHost, Users};
-pub use settings::Settings;
 pub use settings::local_owner::Account;
 pub(crate) use state::budget::SharedMemory;
 pub(crate) use state::check::CHECK_KEY;
 pub(crate) use state::listener::RejectedChanges;
 pub use state::listener::{Change, Listener, NoopListener};
 pub use state::proposers::journal_proposer;
-pub use state::replica::{AppliedState, Metastores, Replica, ReplicaConfig};
+pub(crate) use state::replica::Replica;
+pub use state::replica::{AppliedState, Metastores, ReplicaConfig};
 pub use state::settings::{ZoneIds, ZoneMode, ZoneSettings};
 pub use state::snapshot::{Incoming, Outgoing};
-pub use state::versions::version_key;
-pub(crate) use state::versions::{ASSUMED, OLDEST_PEER_VERSION, too_old};
-pub use state::witness::EVERYWHERE_KEY;
+pub(crate) use state::versions::{ASSUMED, OLDEST_PEER_VERSION, too_old, version_key};
+pub(crate) use state::witness::EVERYWHERE_KEY;
 pub use timeout::QuorumTimeout;
-pub use zone::{RaftParts, RaftZone, RaftZoneConfig};
+pub(crate) use zone::RaftParts;
+pub use zone::{RaftZone, RaftZoneConfig};

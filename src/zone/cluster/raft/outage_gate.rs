@@ -19,7 +19,7 @@ use super::timeout::QuorumTimeout;
 /// How long the voters have to respond. It covers a new connection at the longest supported latency.
 const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
 
-pub struct OutageGate {
+pub(crate) struct OutageGate {
     pub timeout: Arc<QuorumTimeout>,
     pub replica: Arc<Replica>,
     pub group: Arc<dyn Consensus>,
@@ -29,7 +29,7 @@ pub struct OutageGate {
 
 impl OutageGate {
     /// Fails if the change is refused. Must not be called from an async task.
-    pub fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         if !self.timeout.fails_in_outage() {
             return Ok(());
         }

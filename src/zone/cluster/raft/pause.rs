@@ -18,7 +18,7 @@ use crate::replica::State;
 /// How often the pause marker is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a pause marker may stay unchanged before it counts as abandoned.
-pub const LEASE: Duration = Duration::from_secs(15);
+pub(crate) const LEASE: Duration = Duration::from_secs(15);
 /// The longest time that a zone may stay paused.
 const MAX_DURATION: Duration = Duration::from_secs(240);
 

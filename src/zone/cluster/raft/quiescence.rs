@@ -206,21 +206,21 @@ impl Quiescence {
     }
 
     /// Resolves once the group is awake.
-    pub async fn awake(&self) {
+    pub(crate) async fn awake(&self) {
         let mut awake = self.awake.subscribe();
         // Cannot fail, because `self` holds the sender.
         let _ = awake.wait_for(|awake| *awake).await;
     }
 
     /// Records activity that involves other members, and wakes the group.
-    pub fn note_activity(&self, now: Instant) {
+    pub(crate) fn note_activity(&self, now: Instant) {
         let mut state = self.state.lock();
         state.active = now;
         self.wake(&mut state);
     }
 
     /// Records a Raft message from the leader, and wakes this member if it is quiescent.
-    pub fn note_leader_contact(&self, now: Instant) {
+    pub(crate) fn note_leader_contact(&self, now: Instant) {
         self.set_heard(now);
         if !self.is_quiescent() {
             return;
@@ -253,13 +253,13 @@ impl Quiescence {
     }
 
     /// Whether the group has been idle long enough to become quiescent.
-    pub fn is_due(&self, now: Instant) -> bool {
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
         let state = self.state.lock();
         matches!(state.phase, Phase::Awake) && now.saturating_duration_since(state.active) >= self.config.after
     }
 
     /// On the leader: stops the timers before the offers go out. Returns `false` if the group is not idle.
-    pub fn agree(&self, now: Instant) -> bool {
+    pub(crate) fn agree(&self, now: Instant) -> bool {
         let mut state = self.state.lock();
         let due = now.saturating_duration_since(state.active) >= self.config.after;
         if !due || !matches!(state.phase, Phase::Awake) {
@@ -272,7 +272,7 @@ impl Quiescence {
 
     /// On the leader: records which followers accepted the offer (`None` if any refused). Returns whether the group is
     /// now quiescent, which requires a quorum and no activity in the meantime.
-    pub fn agreed(
+    pub(crate) fn agreed(
         &self,
         (me, vote): (MemberId, Vote),
         membership: Membership,
@@ -296,7 +296,7 @@ impl Quiescence {
 
     /// On a follower: accepts the leader's offer, unless this member is itself a quiescent leader. `rank` is its place
     /// in the order in which followers start elections.
-    pub fn follow(&self, offer: &QuiesceOffer, rank: u32, now: Instant) -> bool {
+    pub(super) fn follow(&self, offer: &QuiesceOffer, rank: u32, now: Instant) -> bool {
         let mut state = self.state.lock();
         if matches!(state.phase, Phase::Agreeing { .. } | Phase::Leading { .. }) {
             return false;
@@ -309,7 +309,7 @@ impl Quiescence {
 
     /// Handles a coalesced heartbeat from a process that claims to be the quiescent leader of `term`. Returns whether
     /// this member is quiescent and follows that leader.
-    pub fn note_heartbeat(&self, from: ProcessId, term: u64, now: Instant) -> bool {
+    pub(crate) fn note_heartbeat(&self, from: ProcessId, term: u64, now: Instant) -> bool {
         match &mut self.state.lock().phase {
             Phase::Following { vote, process, heard, .. } if *process == from && vote.term == term => {
                 *heard = now;
@@ -320,7 +320,7 @@ impl Quiescence {
     }
 
     /// On a quiescent leader: its vote, and the followers that need coalesced heartbeats.
-    pub fn heartbeat_targets(&self) -> Option<(Vote, Vec<(MemberId, ProcessId)>)> {
+    pub(super) fn heartbeat_targets(&self) -> Option<(Vote, Vec<(MemberId, ProcessId)>)> {
         match &self.state.lock().phase {
             Phase::Leading { vote, followers, .. } => {
                 Some((*vote, followers.iter().map(|follower| (follower.id, follower.process)).collect()))
@@ -330,7 +330,7 @@ impl Quiescence {
     }
 
     /// Records that a follower acknowledged a coalesced heartbeat.
-    pub fn acked(&self, member: MemberId, at: Vote, now: Instant) {
+    pub(crate) fn acked(&self, member: MemberId, at: Vote, now: Instant) {
         if let Phase::Leading { vote, followers, .. } = &mut self.state.lock().phase
             && *vote == at
         {
@@ -346,7 +346,7 @@ impl Quiescence {
     }
 
     /// On a quiescent leader: the time since a quorum last responded.
-    pub fn majority_silent(&self, now: Instant) -> Option<Duration> {
+    pub(super) fn majority_silent(&self, now: Instant) -> Option<Duration> {
         match &self.state.lock().phase {
             Phase::Leading { me, membership, followers, .. } => majority_silent(*me, membership, followers, now),
             _ => None,
@@ -354,7 +354,7 @@ impl Quiescence {
     }
 
     /// On a member that is not the leader: the time since the leader was last heard.
-    pub fn leader_silent(&self, now: Instant) -> Duration {
+    pub(super) fn leader_silent(&self, now: Instant) -> Duration {
         let heard = self.created + Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
         let heartbeat = match &self.state.lock().phase {
             Phase::Following { heard, .. } => *heard,
@@ -364,7 +364,7 @@ impl Quiescence {
     }
 
     /// Whether this member has evidence of a live leader other than Raft heartbeats.
-    pub fn knows_leader(&self, now: Instant) -> bool {
+    pub(super) fn knows_leader(&self, now: Instant) -> bool {
         match &self.state.lock().phase {
             Phase::Leading { .. } | Phase::Agreeing { .. } => true,
             Phase::Following { heard, lost, .. } => now.saturating_duration_since(*heard) < *lost * 3 / 4,

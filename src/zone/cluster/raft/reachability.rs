@@ -21,19 +21,19 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const STILL_SENDING: Duration = Duration::from_millis(2500);
 
 /// Polls the other voters of one member's group.
-pub struct Reachability {
+pub(crate) struct Reachability {
     me: MemberId,
     group: Arc<dyn Consensus>,
     links: Arc<dyn Links>,
 }
 
 impl Reachability {
-    pub fn new(me: MemberId, group: Arc<dyn Consensus>, links: Arc<dyn Links>) -> Reachability {
+    pub(super) fn new(me: MemberId, group: Arc<dyn Consensus>, links: Arc<dyn Links>) -> Reachability {
         Reachability { me, group, links }
     }
 
     /// Whether a member responds within `timeout`. The request is a PreVote for an empty log, which changes nothing.
-    pub async fn responds(&self, id: MemberId, member: &Member, timeout: Duration) -> bool {
+    pub(crate) async fn responds(&self, id: MemberId, member: &Member, timeout: Duration) -> bool {
         let vote = Vote { term: self.group.status().term, candidate: self.me, committed: false };
         let request = VoteRequest { vote, last: None, pre: true, transfer: false };
         let ask = async {
@@ -46,7 +46,7 @@ impl Reachability {
 
     /// Whether the zone may be committing changes: a majority of the voters responds within `timeout`, or a leader that
     /// does not respond keeps sending.
-    pub async fn may_have_quorum(&self, timeout: Duration) -> bool {
+    pub(super) async fn may_have_quorum(&self, timeout: Duration) -> bool {
         let membership = self.group.status().membership;
         let mut responding = BTreeSet::new();
         let mut replies: FuturesUnordered<_> = self
@@ -70,7 +70,7 @@ impl Reachability {
 
     /// The other voters that accept a new connection, except for those in `known`, which are not tried. Unlike a
     /// request, this is not held up by a reconnect backoff.
-    pub async fn listening(&self, known: &BTreeSet<MemberId>) -> BTreeSet<MemberId> {
+    pub(super) async fn listening(&self, known: &BTreeSet<MemberId>) -> BTreeSet<MemberId> {
         let mut voters = self.other_voters(&self.group.status().membership);
         voters.retain(|(id, _)| !known.contains(id));
         let replies = join_all(voters.iter().map(|(id, member)| self.links.link(*id, member).is_listening())).await;
@@ -78,7 +78,7 @@ impl Reachability {
     }
 
     /// Whether this member and `others` are a majority of the voters.
-    pub fn is_majority_with(&self, others: &BTreeSet<MemberId>) -> bool {
+    pub(super) fn is_majority_with(&self, others: &BTreeSet<MemberId>) -> bool {
         let status = self.group.status();
         let counts = |id: &&MemberId| others.contains(*id) || **id == self.me && status.role != Role::Stopped;
         status.membership.voters.iter().all(|voters| 2 * voters.iter().filter(counts).count() > voters.len())

@@ -20,16 +20,16 @@ impl QuorumTimeout {
     }
 
     /// Returns the timeout.
-    pub fn get(&self) -> Duration {
+    pub(crate) fn get(&self) -> Duration {
         Duration::from_millis(self.wait_ms.load(Ordering::Relaxed))
     }
 
     /// Whether a change fails without waiting if the quorum is known to be out of reach.
-    pub fn fails_in_outage(&self) -> bool {
+    pub(super) fn fails_in_outage(&self) -> bool {
         self.fails_in_outage.load(Ordering::Relaxed)
     }
 
-    /// Sets [`QuorumTimeout::fails_in_outage`] for future changes.
+    /// Sets `QuorumTimeout::fails_in_outage` for future changes.
     pub fn set_fails_in_outage(&self, fails: bool) {
         self.fails_in_outage.store(fails, Ordering::Relaxed);
     }

@@ -189,7 +189,7 @@ impl RaftZone {
     }
 
     /// Sets the lock sessions that own this zone's file locks. Only the first call has an effect.
-    pub fn set_lock_sessions(&self, sessions: Arc<dyn LockSessions>) {
+    pub(crate) fn set_lock_sessions(&self, sessions: Arc<dyn LockSessions>) {
         let _ = self.locks.set(sessions);
     }
 
@@ -227,7 +227,7 @@ impl RaftZone {
     }
 
     /// The zone's fast failover logic.
-    pub fn failover(&self) -> &FastFailover {
+    pub(crate) fn failover(&self) -> &FastFailover {
         self.proposals.proposer().failover()
     }
 
@@ -241,13 +241,13 @@ impl RaftZone {
         &self.shared.replica
     }
 
-    /// Returns one past the last applied index, and the [`crate::digest`] of the state at that point.
+    /// Returns one past the last applied index, and the `crate::digest::digest` of the state at that point.
     pub fn digest(&self) -> Result<(u64, u128)> {
         loop {
             let before = self.replica().applied();
             let mut digest = 0;
             self.replica().state().read(&mut |state| {
-                digest = crate::digest(state)?;
+                digest = crate::digest::digest(state)?;
                 Ok(())
             })?;
             if self.replica().applied() == before {
@@ -258,7 +258,7 @@ impl RaftZone {
 
     /// Prepares for shutdown: briefly tries to commit buffered changes, then rejects new ones and fails those still
     /// waiting.
-    pub fn stop_waiting(&self) {
+    pub(crate) fn stop_waiting(&self) {
         self.behind.flush_within(SHUTDOWN_TIMEOUT);
         self.delegate.stop(SHUTDOWN_TIMEOUT);
         self.proposals.close();
@@ -281,7 +281,7 @@ impl RaftZone {
     }
 
     /// Shuts the zone down cleanly on this node. The other members carry on.
-    pub fn close(&self) -> Result<()> {
+    pub(crate) fn close(&self) -> Result<()> {
         if self.shared.closed.swap(true, Ordering::AcqRel) {
             return Ok(());
         }
@@ -349,7 +349,7 @@ impl RaftZone {
     }
 
     /// Waits until every change acknowledged under a write delegation is committed.
-    pub fn flush(&self) -> Result<()> {
+    pub(crate) fn flush(&self) -> Result<()> {
         self.delegate.flush()
     }
 }

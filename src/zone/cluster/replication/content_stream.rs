@@ -33,7 +33,7 @@ const MAX_BUFFERS: usize = 8;
 
 /// Why a copy could not be made.
 #[derive(Debug)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// The data cannot be read on this node.
     Local(Error),
     /// The peer failed or did not respond.
@@ -44,7 +44,7 @@ pub enum Failure {
 type ReadSpan<'a> = dyn Fn(&Span, &mut [u8]) -> nexus_kernel::Result<()> + Sync + 'a;
 
 /// The flow control for the content that goes to one member.
-pub struct ContentStream {
+pub(crate) struct ContentStream {
     window: TransferWindow,
     in_flight_bytes: AtomicU64,
     /// Held by the message that is next to enter the window. The others queue for it in order.
@@ -92,18 +92,18 @@ impl Default for ContentStream {
 
 impl ContentStream {
     /// Whether the link has shown enough bandwidth for content that nobody waits for yet.
-    pub fn is_fast(&self) -> bool {
+    pub(super) fn is_fast(&self) -> bool {
         self.window.get() >= FAST_WINDOW_BYTES
     }
 
     /// About how much the link carries in a second.
-    pub fn batch_bytes(&self) -> u64 {
+    pub(super) fn batch_bytes(&self) -> u64 {
         WINDOWS_PER_SECOND * self.window.get()
     }
 
     /// Sends `spans` in messages, each of which `keep` stores durably on the member. A wait for room in the window
     /// fails once the member has been silent for `timeout`.
-    pub async fn send<F>(
+    pub(super) async fn send<F>(
         &self,
         spans: &[Span],
         timeout: Duration,
@@ -234,7 +234,7 @@ impl ContentStream {
 }
 
 /// The total length of `spans`.
-pub fn bytes(spans: &[Span]) -> u64 {
+pub(super) fn bytes(spans: &[Span]) -> u64 {
     spans.iter().map(|span| span.len).sum()
 }
 

@@ -17,7 +17,7 @@ const MIN_SAMPLES: usize = 3;
 
 /// The measured round trips of one zone.
 #[derive(Default)]
-pub struct Distances(Mutex<State>);
+pub(crate) struct Distances(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -29,7 +29,7 @@ struct State {
 }
 
 /// A transfer in progress that fills a link, so that its member seems distant.
-pub struct LargeTransfer<'a>(&'a Distances);
+pub(crate) struct LargeTransfer<'a>(&'a Distances);
 
 impl Drop for LargeTransfer<'_> {
     fn drop(&mut self) {
@@ -39,19 +39,19 @@ impl Drop for LargeTransfer<'_> {
 
 impl Distances {
     /// The number of members that are much nearer than `member`. Similar round trips get the same rank.
-    pub fn rank(&self, member: MemberId) -> usize {
+    pub(super) fn rank(&self, member: MemberId) -> usize {
         let state = self.0.lock();
         let Some(own) = state.round_trips.get(&member) else { return 0 };
         state.round_trips.values().filter(|other| is_much_slower(*own, **other)).count()
     }
 
     /// Whether a member has been measured.
-    pub fn knows(&self, member: MemberId) -> bool {
+    pub(super) fn knows(&self, member: MemberId) -> bool {
         self.0.lock().round_trips.contains_key(&member)
     }
 
     /// Returns whether a measurement is due, which the caller must then start.
-    pub fn take_turn(&self) -> bool {
+    pub(super) fn take_turn(&self) -> bool {
         let mut state = self.0.lock();
         let is_due = state.last_turn.is_none_or(|at| at.elapsed() >= INTERVAL);
         if is_due {
@@ -61,13 +61,13 @@ impl Distances {
     }
 
     /// Voids the measurements that overlap the life of the returned value.
-    pub fn large_transfer(&self) -> LargeTransfer<'_> {
+    pub(super) fn large_transfer(&self) -> LargeTransfer<'_> {
         self.0.lock().begun += 1;
         LargeTransfer(self)
     }
 
     /// Times empty requests to a member. One is enough for a near member.
-    pub async fn measure(self: Arc<Self>, client: PeerClient) {
+    pub(super) async fn measure(self: Arc<Self>, client: PeerClient) {
         let began = Instant::now();
         let ended_before = self.0.lock().ended;
         let mut shortest = Duration::MAX;

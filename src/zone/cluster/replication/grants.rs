@@ -37,10 +37,10 @@ const RECORD_SIZE: usize = 32;
 type Grant = (BlobId, u64, u64);
 
 /// Byte ranges of several blobs.
-pub type BlobRanges = BTreeMap<BlobId, Ranges>;
+pub(crate) type BlobRanges = BTreeMap<BlobId, Ranges>;
 
 /// The blob ranges that this node has granted to one zone.
-pub struct BlobGrants {
+pub(crate) struct BlobGrants {
     dir: PathBuf,
     writer: u32,
     granted: RwLock<BlobRanges>,
@@ -53,7 +53,7 @@ impl BlobGrants {
     ///
     /// If the file is damaged or missing (0.1.0 (de83ad5) kept none), the first `existing_blobs` blobs are granted whole.
     /// The zone's files would otherwise become unreadable.
-    pub fn open(dir: &Path, writer: u32, existing_blobs: u64) -> Result<BlobGrants> {
+    pub(crate) fn open(dir: &Path, writer: u32, existing_blobs: u64) -> Result<BlobGrants> {
         let path = dir.join(GRANTS);
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -83,7 +83,7 @@ impl BlobGrants {
 
     /// Returns the parts of `range` that the zone may not read, or `None` if it may read nothing of the blob. Other
     /// members' blobs are unrestricted here, because their writers enforce the grants.
-    pub fn hidden(&self, blob: BlobId, range: &Range<u64>) -> Option<Vec<(u64, u64)>> {
+    pub(super) fn hidden(&self, blob: BlobId, range: &Range<u64>) -> Option<Vec<(u64, u64)>> {
         let granted = self.granted.read();
         if self.is_unrestricted(&granted, blob) {
             return Some(Vec::new());
@@ -92,7 +92,7 @@ impl BlobGrants {
     }
 
     /// Returns the ranges of a blob that the zone may read.
-    pub fn granted(&self, blob: BlobId) -> Ranges {
+    pub(crate) fn granted(&self, blob: BlobId) -> Ranges {
         let granted = self.granted.read();
         if self.is_unrestricted(&granted, blob) {
             return Ranges::of(0..u64::MAX);
@@ -106,20 +106,20 @@ impl BlobGrants {
     }
 
     /// Returns whether the zone may read all of `span`.
-    pub fn has(&self, span: &Span) -> bool {
+    pub(super) fn has(&self, span: &Span) -> bool {
         let range = span.offset..span.offset.saturating_add(span.len);
         self.hidden(span.blob, &range).is_some_and(|hidden| hidden.is_empty())
     }
 
     /// Durably grants the blobs that this node wrote for the zone. Must be called before their metadata is proposed.
-    pub fn note(&self, spans: &[Span]) -> Result<()> {
+    pub(super) fn note(&self, spans: &[Span]) -> Result<()> {
         let new = spans.iter().filter(|span| !self.has(span));
         self.add(&new.map(|span| (span.blob, Ranges::of(0..u64::MAX))).collect())
     }
 
     /// Durably grants the ranges of this node's blobs that `zone` imported from its parent `parent`, provided that the
     /// parent could read them.
-    pub fn grant_imported(&self, zone: &dyn Zone, parent: &dyn Zone) -> Result<()> {
+    pub(crate) fn grant_imported(&self, zone: &dyn Zone, parent: &dyn Zone) -> Result<()> {
         let mut all = BlobRanges::new();
         pages(zone, Table::Extent, 0, u64::MAX, &mut |_, value| {
             let Extent { blob, blob_offset, len } = model::decode("extent", value)?;
@@ -132,7 +132,7 @@ impl BlobGrants {
     }
 
     /// Drops the grants of deleted blobs. Blob numbers are never reused.
-    pub fn forget(&self, is_gone: impl Fn(BlobId) -> bool) -> Result<()> {
+    pub(super) fn forget(&self, is_gone: impl Fn(BlobId) -> bool) -> Result<()> {
         let blobs: BTreeSet<BlobId> = self.granted.read().keys().copied().collect();
         let gone: BTreeSet<BlobId> = blobs.into_iter().filter(|blob| blob.is_some() && is_gone(*blob)).collect();
         let mut records = self.records.lock();
@@ -142,7 +142,7 @@ impl BlobGrants {
     }
 
     /// Durably grants ranges. The caller must know from local records or from the operator that they are the zone's.
-    pub fn add(&self, granted: &BlobRanges) -> Result<()> {
+    pub(crate) fn add(&self, granted: &BlobRanges) -> Result<()> {
         if granted.is_empty() {
             return Ok(());
         }

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 const SILENCE_PENALTY: Duration = Duration::from_secs(5);
 
 /// Runs until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>) {
+pub(crate) async fn run(zone: Weak<JoinedZone>) {
     let Some(received) = zone.upgrade().map(|joined| joined.local_content().inline().received.clone()) else { return };
     loop {
         received.notified().await;
@@ -47,7 +47,7 @@ fn check(joined: &JoinedZone, index: u64) {
 }
 
 /// The inventories of a zone's other members. Its references are weak, because the Raft group owns it.
-pub struct PeerInventories {
+pub(crate) struct PeerInventories {
     group: Weak<dyn Consensus>,
     links: Weak<ClientLinks>,
     runtime: Handle,
@@ -55,7 +55,7 @@ pub struct PeerInventories {
 }
 
 impl PeerInventories {
-    pub fn new(group: &Arc<dyn Consensus>, links: &Arc<ClientLinks>, runtime: Handle) -> PeerInventories {
+    pub(crate) fn new(group: &Arc<dyn Consensus>, links: &Arc<ClientLinks>, runtime: Handle) -> PeerInventories {
         PeerInventories {
             group: Arc::downgrade(group),
             links: Arc::downgrade(links),

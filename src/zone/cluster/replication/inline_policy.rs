@@ -12,29 +12,29 @@ const MAX_BYTES: u64 = 64 << 10;
 const CREDIT_BYTES: u64 = 1 << 20;
 
 /// The writer's limits on inline content in one zone.
-pub struct InlinePolicy {
+pub(crate) struct InlinePolicy {
     log: Arc<GroupLog>,
     credit_bytes: AtomicU64,
     is_space_short: AtomicBool,
 }
 
 impl InlinePolicy {
-    pub fn new(log: Arc<GroupLog>) -> InlinePolicy {
+    pub(crate) fn new(log: Arc<GroupLog>) -> InlinePolicy {
         InlinePolicy { log, credit_bytes: AtomicU64::new(0), is_space_short: AtomicBool::new(false) }
     }
 
     /// Records that an ordinary copy has succeeded.
-    pub fn renew_credit(&self) {
+    pub(super) fn renew_credit(&self) {
         self.credit_bytes.store(CREDIT_BYTES, Ordering::Release);
     }
 
     /// Records whether any member is short of disk space, which its log would take whether or not it is a holder.
-    pub fn set_space_short(&self, is_short: bool) {
+    pub(crate) fn set_space_short(&self, is_short: bool) {
         self.is_space_short.store(is_short, Ordering::Release);
     }
 
     /// Whether `spans` may travel in an entry of a zone that requires `replicas` copies. If so, they use up credit.
-    pub fn admit(&self, spans: &[Span], replicas: usize, replica: &Replica, status: &GroupStatus) -> bool {
+    pub(super) fn admit(&self, spans: &[Span], replicas: usize, replica: &Replica, status: &GroupStatus) -> bool {
         let bytes: u64 = spans.iter().map(|span| span.len).sum();
         let Some(me) = status.membership.members.get(&replica.me()) else { return false };
         if bytes > crate::or_tiny(MAX_BYTES, 16 << 10) || spans.iter().any(|span| span.blob.origin().0 != me.writer) {

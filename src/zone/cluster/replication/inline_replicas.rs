@@ -71,7 +71,7 @@ impl Waiting {
 }
 
 impl InlineReplicas {
-    pub fn new(me: MemberId, zone: ZoneIndex, store: Arc<ReplicaStore>, log: &Arc<GroupLog>) -> InlineReplicas {
+    pub(crate) fn new(me: MemberId, zone: ZoneIndex, store: Arc<ReplicaStore>, log: &Arc<GroupLog>) -> InlineReplicas {
         InlineReplicas {
             me,
             zone,
@@ -87,12 +87,12 @@ impl InlineReplicas {
     }
 
     /// How often content could not be stored, so that a census has to replace the copy.
-    pub fn losses(&self) -> u64 {
+    pub(crate) fn losses(&self) -> u64 {
         self.losses.load(Ordering::Acquire)
     }
 
     /// Fills those parts of `buf` that are waiting in memory, and returns their ranges.
-    pub fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Ranges {
+    pub(crate) fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Ranges {
         let wanted = offset..offset.saturating_add(buf.len() as u64);
         let mut found = Ranges::default();
         for waiting in self.waiting.lock().iter() {
@@ -110,7 +110,7 @@ impl InlineReplicas {
 
     /// Stores the content of the entries up to `index` that a holder lacks, and lets go of the rest. Fails only if the disk is
     /// full, and then keeps what does not fit.
-    pub fn store_unconfirmed(&self, index: u64) -> Result<()> {
+    pub(crate) fn store_unconfirmed(&self, index: u64) -> Result<()> {
         let held = self.ask_holders(index);
         let mut result = Ok(());
         self.waiting.lock().retain(|waiting| {

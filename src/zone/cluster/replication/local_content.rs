@@ -14,7 +14,7 @@ use super::{Ranges, ReplicaStore};
 use crate::cluster::rpc::Padded;
 
 /// What a [`LocalContent`] is made of.
-pub struct LocalContentDeps {
+pub(crate) struct LocalContentDeps {
     pub index: ZoneIndex,
     pub writer: u32,
     pub grants: Arc<BlobGrants>,
@@ -25,7 +25,7 @@ pub struct LocalContentDeps {
 }
 
 /// Knows which of the node's stores has a blob, what of it the zone may read, and whether more replicas fit.
-pub struct LocalContent {
+pub(crate) struct LocalContent {
     index: ZoneIndex,
     writer: u32,
     grants: Arc<BlobGrants>,
@@ -36,59 +36,59 @@ pub struct LocalContent {
 }
 
 impl LocalContent {
-    pub fn new(deps: LocalContentDeps) -> LocalContent {
+    pub(crate) fn new(deps: LocalContentDeps) -> LocalContent {
         let LocalContentDeps { index, writer, grants, replicas, content, inline, room } = deps;
         LocalContent { index, writer, grants, replicas, content, inline, room }
     }
 
     /// Returns this node's writer id.
-    pub fn writer(&self) -> u32 {
+    pub(crate) fn writer(&self) -> u32 {
         self.writer
     }
 
     /// Returns the blob ranges that this node has granted to the zone.
-    pub fn grants(&self) -> &Arc<BlobGrants> {
+    pub(crate) fn grants(&self) -> &Arc<BlobGrants> {
         &self.grants
     }
 
     /// Returns this node's copies of other members' content.
-    pub fn replicas(&self) -> &Arc<ReplicaStore> {
+    pub(crate) fn replicas(&self) -> &Arc<ReplicaStore> {
         &self.replicas
     }
 
     /// Returns the content that this node wrote.
-    pub fn content(&self) -> &dyn ContentStore {
+    pub(crate) fn content(&self) -> &dyn ContentStore {
         &*self.content
     }
 
     /// Returns the content that has arrived in log entries.
-    pub fn inline(&self) -> &InlineReplicas {
+    pub(crate) fn inline(&self) -> &InlineReplicas {
         &self.inline
     }
 
     /// A counter that grows whenever this node finds or repairs damage in its blobs or replicas.
-    pub fn damage_events(&self) -> u64 {
+    pub(crate) fn damage_events(&self) -> u64 {
         let in_replicas = self.replicas.damage_events().wrapping_add(self.inline.losses());
         self.content.damage_events().wrapping_add(in_replicas)
     }
 
     /// Fails with [`Error::NoSpace`] unless `len` bytes of replicas may be stored. A refusal counts as a shortage.
-    pub fn admit(&self, len: u64, urgency: Urgency) -> Result<()> {
+    pub(super) fn admit(&self, len: u64, urgency: Urgency) -> Result<()> {
         self.room.admit(self.content(), len, urgency)
     }
 
     /// Returns whether `len` bytes of replicas may be stored, without recording a shortage.
-    pub fn has_room(&self, len: u64, urgency: Urgency) -> bool {
+    pub(super) fn has_room(&self, len: u64, urgency: Urgency) -> bool {
         self.room.check(self.content(), len, urgency).is_ok()
     }
 
     /// Returns the most urgent kind of replica that this node has refused, and still has no room for.
-    pub fn shortage(&self) -> Option<Urgency> {
+    pub(super) fn shortage(&self) -> Option<Urgency> {
         self.room.shortage(self.content())
     }
 
     /// Returns the ranges of a blob that this node can serve to the zone, as far as it knows.
-    pub fn inventory(&self, blob: BlobId) -> Result<Ranges> {
+    pub(crate) fn inventory(&self, blob: BlobId) -> Result<Ranges> {
         if blob.origin().0 != self.writer {
             return self.replicas.ranges(self.index, blob);
         }
@@ -97,7 +97,7 @@ impl LocalContent {
     }
 
     /// Reads and verifies a range of this node's blob or replica.
-    pub fn read(&self, blob: BlobId, range: Range<u64>, gaps: Gaps) -> Result<Padded> {
+    pub(crate) fn read(&self, blob: BlobId, range: Range<u64>, gaps: Gaps) -> Result<Padded> {
         if blob.origin().0 == self.writer {
             self.read_own(blob, range, gaps)
         } else {

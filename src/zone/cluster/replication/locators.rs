@@ -20,7 +20,7 @@ const INTERVAL_FACTOR: u32 = 100;
 const MAX_COMMANDS: usize = 4096;
 
 /// Maintains the records until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>, content: Arc<dyn ContentStore>, writer: u32) {
+pub(crate) async fn run(zone: Weak<JoinedZone>, content: Arc<dyn ContentStore>, writer: u32) {
     let (mut seen, mut pause) = (None, MIN_INTERVAL);
     loop {
         tokio::time::sleep(pause).await;

@@ -28,6 +28,6 @@ pub(crate) mod sources;
 mod transfer_window;
 
 pub use replica_cleanup::dead_bytes as dead_replica_bytes;
-pub use replica_store::{FileFault, ReplicaCheck};
-pub use replica_store::{Part, Ranges, ReplicaStore};
+pub(crate) use replica_store::Part;
+pub use replica_store::{FileFault, Ranges, ReplicaCheck, ReplicaStore};
 pub use shared_content::SharedContent;

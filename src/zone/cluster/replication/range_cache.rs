@@ -99,13 +99,13 @@ impl Link {
 }
 
 impl RangeCache {
-    pub fn new(window: Arc<TransferWindow>) -> RangeCache {
+    pub(super) fn new(window: Arc<TransferWindow>) -> RangeCache {
         let link = Link { permits: Semaphore::new(MAX_REQUESTS as usize), window, in_flight_bytes: AtomicU64::new(0) };
         RangeCache { entries: Mutex::default(), link: Arc::new(link) }
     }
 
     /// Runs `fetch`, which returns a range of at most a chunk, in the background. Returns `false` under backpressure.
-    pub fn start(
+    pub(super) fn start(
         &self,
         runtime: &Handle,
         blob: BlobId,
@@ -137,19 +137,19 @@ impl RangeCache {
     }
 
     /// Whether a range is cached or in flight.
-    pub fn has(&self, blob: BlobId, range: &Range<u64>) -> bool {
+    pub(super) fn has(&self, blob: BlobId, range: &Range<u64>) -> bool {
         self.find(blob, range).is_some()
     }
 
     /// Waits for a range, if it is cached or in flight.
-    pub async fn read(&self, blob: BlobId, range: &Range<u64>) -> Option<Bytes> {
+    pub(super) async fn read(&self, blob: BlobId, range: &Range<u64>) -> Option<Bytes> {
         let (key, reply) = self.find(blob, range)?;
         let reply = reply.await?;
         (reply.gaps.overlap(range.clone()) == 0).then(|| reply.bytes.slice(indexes(range, key.start)))
     }
 
     /// Invalidates the entries that overlap a range. They may have bridged it before it was written.
-    pub fn forget(&self, blob: BlobId, range: Range<u64>) {
+    pub(super) fn forget(&self, blob: BlobId, range: Range<u64>) {
         let mut entries = self.entries.lock();
         let stale: Vec<Key> = entries.overlapping(blob, range).map(|(key, _)| *key).collect();
         for key in stale {
@@ -157,7 +157,7 @@ impl RangeCache {
         }
     }
 
-    pub fn clear(&self) {
+    pub(super) fn clear(&self) {
         self.entries.lock().replies.clear();
     }
 }

@@ -58,7 +58,7 @@ struct Cleaner {
 }
 
 /// Runs until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>) {
+pub(crate) async fn run(zone: Weak<JoinedZone>) {
     let mut cleaner = Cleaner::new();
     let mut seen = None;
     let mut next_pass = Instant::now();
@@ -98,7 +98,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
 }
 
 /// Frees all that is certainly dead, and returns the bytes freed. Must not be called from an async task.
-pub fn free_now(joined: &JoinedZone) -> Result<u64> {
+pub(crate) fn free_now(joined: &JoinedZone) -> Result<u64> {
     Cleaner::new().pass(joined, Effort::Thorough)
 }
 

@@ -64,7 +64,7 @@ impl Triggers {
 }
 
 /// Runs until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>) {
+pub(crate) async fn run(zone: Weak<JoinedZone>) {
     let Some(joined) = zone.upgrade() else { return };
     let shortfall = joined.copies().shortfall().clone();
     let mut seen = Triggers::of(&joined);

@@ -71,14 +71,14 @@ struct Request {
 }
 
 /// Replicates this node's writes in one zone.
-pub struct Replicator {
+pub(crate) struct Replicator {
     sender: mpsc::Sender<Request>,
     runtime: Handle,
     shared: Arc<Shared>,
 }
 
 /// The dependencies of a [`Replicator`].
-pub struct ReplicatorDeps {
+pub(crate) struct ReplicatorDeps {
     /// The zone's local state machine.
     pub replica: Arc<Replica>,
     /// The zone's Raft group.
@@ -114,7 +114,7 @@ struct Shared {
 
 impl Replicator {
     /// Starts the replication task of a zone.
-    pub fn start(parts: ReplicatorDeps, runtime: Handle) -> Replicator {
+    pub(crate) fn start(parts: ReplicatorDeps, runtime: Handle) -> Replicator {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let shared = Arc::new(Shared {
             parts,
@@ -135,27 +135,27 @@ impl Replicator {
     }
 
     /// Returns the zone's replica count, which includes the writer.
-    pub fn replica_count(&self) -> usize {
+    pub(crate) fn replica_count(&self) -> usize {
         self.shared.replica_count()
     }
 
     /// Returns the members that can hold copies, in order of preference.
-    pub fn data_members(&self) -> Vec<(MemberId, Member)> {
+    pub(crate) fn data_members(&self) -> Vec<(MemberId, Member)> {
         self.shared.data_members()
     }
 
     /// Returns whether a write got too few copies since the last call.
-    pub fn take_repair_needed(&self) -> bool {
+    pub(super) fn take_repair_needed(&self) -> bool {
         self.shared.repair_needed.swap(false, Ordering::AcqRel)
     }
 
     /// Where copies can go now, and how many are required.
-    pub fn target(&self) -> Target {
+    pub(crate) fn target(&self) -> Target {
         self.shared.target()
     }
 
     /// Measures the round trips to the members in the background, if that is due and there is a choice among them.
-    pub fn measure_distances(&self) {
+    pub(super) fn measure_distances(&self) {
         let shared = &self.shared;
         if !shared.distances.take_turn() {
             return;
@@ -183,17 +183,17 @@ impl Replicator {
     }
 
     /// The limits on content in the log.
-    pub fn inline_policy(&self) -> &InlinePolicy {
+    pub(crate) fn inline_policy(&self) -> &InlinePolicy {
         &self.shared.parts.inline_policy
     }
 
     /// The count of bytes that have too few copies.
-    pub fn shortfall(&self) -> &Arc<Shortfall> {
+    pub(crate) fn shortfall(&self) -> &Arc<Shortfall> {
         &self.shared.shortfall
     }
 
     /// Stores `spans` durably on one member.
-    pub async fn send(&self, client: &PeerClient, spans: &[Span]) -> Result<()> {
+    pub(super) async fn send(&self, client: &PeerClient, spans: &[Span]) -> Result<()> {
         self.shared.send(client, spans, RETRY_TIMEOUT).await.map_err(|failure| match failure {
             Failure::Local(error) => error,
             Failure::Remote(text) => Error::Unavailable(text),
@@ -610,6 +610,6 @@ impl Shared {
 }
 
 /// Encodes the replica count for the zone's `sys` table.
-pub fn encode_replicas(replicas: u32) -> Result<Vec<u8>> {
+pub(crate) fn encode_replicas(replicas: u32) -> Result<Vec<u8>> {
     Ok(model::encode(&replicas)?.to_vec())
 }

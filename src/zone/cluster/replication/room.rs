@@ -42,7 +42,7 @@ pub(crate) struct Room {
 
 impl Room {
     /// Fails with [`Error::NoSpace`] unless `len` bytes of replicas may be stored.
-    pub fn admit(&self, content: &dyn ContentStore, len: u64, urgency: Urgency) -> Result<()> {
+    pub(super) fn admit(&self, content: &dyn ContentStore, len: u64, urgency: Urgency) -> Result<()> {
         let result = self.check(content, len, urgency);
         if result == Err(Error::NoSpace) {
             let mut refused = self.refused.lock();
@@ -52,7 +52,7 @@ impl Room {
     }
 
     /// The bytes that background copies may still take.
-    pub fn left_bytes(&self, content: &dyn ContentStore) -> Result<u64> {
+    pub(crate) fn left_bytes(&self, content: &dyn ContentStore) -> Result<u64> {
         Ok(content.space()?.available.saturating_sub(self.margin_bytes(content, Urgency::Background)?))
     }
 

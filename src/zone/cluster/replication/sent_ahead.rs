@@ -19,7 +19,7 @@ const MAX_TRANSFERS: usize = 256;
 const MAX_AGE: Duration = Duration::from_secs(10);
 
 /// Content that is being copied, or has been.
-pub struct Transfer {
+pub(crate) struct Transfer {
     spans: Vec<Span>,
     began: Instant,
     /// The target for which all copies are durable. The sender is dropped if some are missing.
@@ -28,13 +28,13 @@ pub struct Transfer {
 
 impl Transfer {
     /// Waits for the transfer to end. Returns the content that must be sent again to meet `target`.
-    pub async fn finish(self, target: &Target) -> Vec<Span> {
+    pub(super) async fn finish(self, target: &Target) -> Vec<Span> {
         if self.met.await.is_ok_and(|met| met == *target) { Vec::new() } else { self.spans }
     }
 }
 
 /// The content of a proposal.
-pub struct Claim {
+pub(crate) struct Claim {
     pub transfers: Vec<Transfer>,
     /// What none of the transfers has.
     pub unsent: Vec<Span>,
@@ -42,11 +42,11 @@ pub struct Claim {
 
 /// The unclaimed transfers of a zone.
 #[derive(Default)]
-pub struct SentAhead(Mutex<Vec<Transfer>>);
+pub(crate) struct SentAhead(Mutex<Vec<Transfer>>);
 
 impl SentAhead {
     /// Registers a transfer, unless there are too many. Returns the sender that reports its success.
-    pub fn add(&self, spans: Vec<Span>) -> Option<oneshot::Sender<Target>> {
+    pub(super) fn add(&self, spans: Vec<Span>) -> Option<oneshot::Sender<Target>> {
         let mut unclaimed = self.0.lock();
         if unclaimed.len() >= MAX_TRANSFERS {
             return None;
@@ -57,7 +57,7 @@ impl SentAhead {
     }
 
     /// Takes the transfers that lie within `spans`.
-    pub fn claim(&self, spans: Vec<Span>) -> Claim {
+    pub(super) fn claim(&self, spans: Vec<Span>) -> Claim {
         let mut unclaimed = self.0.lock();
         unclaimed.retain(|transfer| transfer.began.elapsed() < MAX_AGE);
         if unclaimed.is_empty() {

@@ -21,7 +21,7 @@ const STREAM_PIECE: usize = 128 << 10;
 
 /// What to do with the parts of a range that this node cannot serve.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Gaps {
+pub(crate) enum Gaps {
     /// Fail the request.
     Refuse,
     /// Send zeros, and say where.
@@ -29,7 +29,7 @@ pub enum Gaps {
 }
 
 /// Streams a range of one of the zone's blobs.
-pub fn stream(
+pub(crate) fn stream(
     joined: Arc<JoinedZone>,
     range: BlobRange,
     gaps: Gaps,

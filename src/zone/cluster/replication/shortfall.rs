@@ -9,7 +9,7 @@ use crate::cluster::raft::MemberId;
 
 /// Where copies can go, and how many the zone requires.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Target {
+pub(crate) struct Target {
     /// The other members that keep copies.
     pub data_members: BTreeSet<MemberId>,
     /// Copies required on other members.
@@ -25,7 +25,7 @@ impl Target {
 
 /// The count of under-replicated bytes.
 #[derive(Default)]
-pub struct Shortfall {
+pub(crate) struct Shortfall {
     state: Mutex<State>,
     /// Wakes the repair task.
     pub recheck: Notify,
@@ -46,7 +46,7 @@ struct State {
 impl Shortfall {
     /// Under-replicated bytes that this node wrote. `None` if all of them have to count: the zone has too few
     /// members, or no pass has verified the copies since the target changed.
-    pub fn own_bytes(&self, now: &Target) -> Option<u64> {
+    pub(crate) fn own_bytes(&self, now: &Target) -> Option<u64> {
         if now.copies == 0 {
             return Some(0);
         }
@@ -62,17 +62,17 @@ impl Shortfall {
     }
 
     /// Bytes with too few copies that no other member reports, because their writer is gone.
-    pub fn inherited_bytes(&self) -> u64 {
+    pub(crate) fn inherited_bytes(&self) -> u64 {
         self.state.lock().inherited
     }
 
     /// Records a write that got too few copies.
-    pub fn add(&self, bytes: u64) {
+    pub(super) fn add(&self, bytes: u64) {
         self.state.lock().written += bytes;
     }
 
     /// Sets the target that existing content is assumed to meet until the next pass.
-    pub fn assume(&self, target: Target) {
+    pub(crate) fn assume(&self, target: Target) {
         self.state.lock().checked = Some(target);
     }
 
@@ -82,12 +82,12 @@ impl Shortfall {
     }
 
     /// Starts a repair pass. The result goes to [`Shortfall::finish_pass`].
-    pub fn begin_pass(&self) -> u64 {
+    pub(super) fn begin_pass(&self) -> u64 {
         self.state.lock().written
     }
 
     /// Records the result of a pass. Writes since it began stay counted.
-    pub fn finish_pass(&self, began: u64, target: Target, left: u64, inherited: u64) {
+    pub(super) fn finish_pass(&self, began: u64, target: Target, left: u64, inherited: u64) {
         let mut state = self.state.lock();
         *state = State { checked: Some(target), left, written: state.written.saturating_sub(began), inherited };
     }

@@ -36,10 +36,10 @@ enum Holder {
 
 /// Sources that failed recently, with the time until which each is skipped.
 #[derive(Default)]
-pub struct RecentFailures(Mutex<HashMap<Holder, Instant>>);
+pub(crate) struct RecentFailures(Mutex<HashMap<Holder, Instant>>);
 
 /// All places that may hold a blob.
-pub struct Sources {
+pub(crate) struct Sources {
     blob: BlobId,
     /// The blob's length according to the zones' metadata.
     len: u64,
@@ -62,12 +62,12 @@ struct Peer {
 
 impl Sources {
     /// Finds the sources of `blob` in the zones of `node`. Fails with [`Error::Remote`] if those are offline.
-    pub fn of(node: &ZoneNode, blob: BlobId, failures: Arc<RecentFailures>) -> Result<Sources> {
+    pub(super) fn of(node: &ZoneNode, blob: BlobId, failures: Arc<RecentFailures>) -> Result<Sources> {
         Sources::in_zones(&node.zones(), blob, failures)
     }
 
     /// Finds the sources of `blob` in `zones`. Fails with [`Error::Remote`] if those are offline.
-    pub fn in_zones(zones: &[Arc<JoinedZone>], blob: BlobId, failures: Arc<RecentFailures>) -> Result<Sources> {
+    pub(crate) fn in_zones(zones: &[Arc<JoinedZone>], blob: BlobId, failures: Arc<RecentFailures>) -> Result<Sources> {
         let mut all = Sources {
             blob,
             len: 0,
@@ -109,14 +109,14 @@ impl Sources {
     }
 
     /// Returns whether the blob's known length is at most `offset`.
-    pub fn ends_before(&self, offset: u64) -> bool {
+    pub(super) fn ends_before(&self, offset: u64) -> bool {
         self.len <= offset
     }
 
     /// Fetches at least `needed` bytes of the chunk at `start` from the first source that has them and responds in
     /// time. Members are tried before the store, because reading their disks costs no store request. The chunk
     /// has gaps where that source has nothing for the zone.
-    pub async fn chunk(&self, start: u64, needed: u64) -> Option<Padded> {
+    pub(crate) async fn chunk(&self, start: u64, needed: u64) -> Option<Padded> {
         let range = start..start + self.len.saturating_sub(start).min(BlobLocator::CHUNK).max(needed);
         let has_store = self.store.is_some() && self.is_usable(self.store_holder());
         if let Some(chunk) = self.ask_members(&range, has_store).await {
@@ -138,12 +138,12 @@ impl Sources {
     }
 
     /// Whether this node can read the blob from a bucket. Only whole chunks of it can be verified there.
-    pub fn has_bucket(&self) -> bool {
+    pub(super) fn has_bucket(&self) -> bool {
         self.store.is_some()
     }
 
     /// Fetches a range from the first member that responds in time. It has gaps where that member has nothing for the zone.
-    pub async fn range(self, range: Range<u64>) -> Option<Padded> {
+    pub(super) async fn range(self, range: Range<u64>) -> Option<Padded> {
         self.ask_members(&range, self.has_bucket()).await
     }
 
@@ -161,7 +161,7 @@ impl Sources {
     }
 
     /// Takes `range` out of the result of [`Sources::chunk`], or else fetches it from any source.
-    pub async fn part_of(&self, chunk: Option<&Padded>, range: Range<u64>) -> Result<Bytes> {
+    pub(crate) async fn part_of(&self, chunk: Option<&Padded>, range: Range<u64>) -> Result<Bytes> {
         let start = range.start - range.start % BlobLocator::CHUNK;
         let within = (range.start - start) as usize..(range.end - start) as usize;
         match chunk {
@@ -173,7 +173,7 @@ impl Sources {
     }
 
     /// Fetches a range of an object in the zone's store from the first member that serves it.
-    pub async fn object(&self, range: BlobRange) -> Result<Bytes> {
+    pub(crate) async fn object(&self, range: BlobRange) -> Result<Bytes> {
         let mut others: Vec<&Peer> = self.others.iter().collect();
         others.sort_by_key(|peer| !self.is_usable(peer.holder));
         let timeout = if range.at_hand { FETCH_TIMEOUT } else { LAST_RESORT_TIMEOUT };
@@ -189,7 +189,7 @@ impl Sources {
     }
 
     /// Fetches exactly `range` from other members' copies, which may not cover the whole chunk.
-    pub async fn copy(&self, range: &Range<u64>) -> Option<Bytes> {
+    pub(super) async fn copy(&self, range: &Range<u64>) -> Option<Bytes> {
         let mut others: Vec<&Peer> = self.others.iter().collect();
         others.sort_by_key(|peer| !self.is_usable(peer.holder));
         let mut answering = Vec::new();
@@ -227,7 +227,7 @@ impl Sources {
     }
 
     /// Fetches a range within one chunk from any source, including slow ones and those that failed recently.
-    pub async fn any(&self, range: Range<u64>) -> Result<Bytes> {
+    pub(super) async fn any(&self, range: Range<u64>) -> Result<Bytes> {
         if let Some(bytes) = self.copy(&range).await {
             return Ok(bytes);
         }
@@ -302,7 +302,7 @@ fn common(kept: &Ranges, had: &Ranges, range: &Range<u64>) -> Vec<(u64, u64)> {
 }
 
 /// Returns a blob's bucket and locator, if it was uploaded to a bucket that this node has access to.
-pub fn bucket_of(joined: &JoinedZone, blob: BlobId) -> Result<Option<(Arc<dyn ObjectStore>, BlobLocator)>> {
+pub(crate) fn bucket_of(joined: &JoinedZone, blob: BlobId) -> Result<Option<(Arc<dyn ObjectStore>, BlobLocator)>> {
     let mut locator: Option<BlobLocator> = None;
     joined.zone().read(&mut |state| read(state, &BlobLocator::key(blob)).map(|found| locator = found))?;
     let Some(locator) = locator else { return Ok(None) };

@@ -17,7 +17,7 @@ const MAX_TARGET: Duration = Duration::from_millis(500);
 const FASTEST_CALLS: u32 = 256;
 
 /// A byte limit that adapts to the duration of calls.
-pub struct TransferWindow {
+pub(crate) struct TransferWindow {
     bounds: RangeInclusive<u64>,
     amount: AtomicU64,
     fastest: Mutex<Fastest>,
@@ -31,7 +31,7 @@ struct Fastest {
 
 impl TransferWindow {
     /// Starts at the lower bound.
-    pub fn within(bounds: RangeInclusive<u64>) -> TransferWindow {
+    pub(super) fn within(bounds: RangeInclusive<u64>) -> TransferWindow {
         let fastest = Mutex::new(Fastest { time: MAX_TARGET, calls_since: 0 });
         TransferWindow { amount: AtomicU64::new(*bounds.start()), bounds, fastest }
     }
@@ -49,12 +49,12 @@ impl TransferWindow {
     }
 
     /// Returns the current limit.
-    pub fn get(&self) -> u64 {
+    pub(super) fn get(&self) -> u64 {
         self.amount.load(Ordering::Relaxed)
     }
 
     /// Records the duration of a call made with `amount` bytes in flight.
-    pub fn record(&self, amount: u64, time: Duration) {
+    pub(super) fn record(&self, amount: u64, time: Duration) {
         let target = self.target(amount, time);
         let fitting = (amount as f64 * target.div_duration_f64(time).min(2.0)) as u64;
         let fitting = fitting.clamp(*self.bounds.start(), *self.bounds.end());

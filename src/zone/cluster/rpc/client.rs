@@ -21,9 +21,11 @@ use tonic::{Code, Response, Status, Streaming};
 use super::connect::{Connector, Target, Timing, explain};
 use super::convert::{Malformed, Step};
 use super::peer::{
-    Alive, Append, AppendReply, BlobRange, BoxStream, ContentCheck, Padded, PeerHealth, Proposal, Query, QueryAnswer,
-    RpcError, SnapshotHead, TransferLeader, VoteReply, VoteRequest, WatchEvent,
+    Alive, Append, AppendReply, BlobRange, BoxStream, ContentCheck, Padded, PeerHealth, Proposal, RpcError,
+    SnapshotHead, TransferLeader, VoteReply, VoteRequest, WatchEvent,
 };
+#[cfg(test)]
+use super::peer::{Query, QueryAnswer};
 use super::service::{
     CHECK_COMPLETE, CHECK_RUNNING, CLOCK, CONTENT_CHECK, MAX_LARGE, MAX_SMALL, MERGING, REFUSES_COPIES, STALLED, split,
     unix_ms,
@@ -37,7 +39,7 @@ use crate::cluster::replication::{Part, Ranges};
 
 /// Why an RPC failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum CallError {
+pub(crate) enum CallError {
     /// The peer returned an error.
     #[error(transparent)]
     Refused(#[from] RpcError),
@@ -119,7 +121,7 @@ impl Connection {
 ///
 /// Up to 256 calls run concurrently on each. Each call has its own timeout, after which both sides cancel it.
 #[derive(Clone)]
-pub struct PeerClient {
+pub(crate) struct PeerClient {
     zone: ZoneId,
     member: MemberId,
     clock: Arc<dyn Clock>,
@@ -134,7 +136,7 @@ pub struct PeerClient {
 impl PeerClient {
     /// Creates a client for `member`, whose `HOST:PORT` addresses are tried in order. It connects on the first call, on
     /// the runtime of `handle`. Fails if `identity` cannot be used for TLS.
-    pub fn new(
+    pub(crate) fn new(
         identity: &NodeIdentity,
         (member, addresses): (MemberId, Vec<String>),
         clock: Arc<dyn Clock>,
@@ -178,12 +180,12 @@ impl PeerClient {
     }
 
     /// Returns the id of the member that this client calls.
-    pub fn member(&self) -> MemberId {
+    pub(crate) fn member(&self) -> MemberId {
         self.member
     }
 
     /// Returns whether all the member's addresses refuse connections, which shows that its process is gone.
-    pub async fn is_gone(&self) -> bool {
+    pub(super) async fn is_gone(&self) -> bool {
         self.target().is_gone().await
     }
 
@@ -193,7 +195,7 @@ impl PeerClient {
     }
 
     /// Lets the next call connect immediately, despite recent failures. For callers that have no other peer to try.
-    pub fn reset_backoff(&self) {
+    pub(crate) fn reset_backoff(&self) {
         self.target().reset_backoff();
         if let Some(content) = self.content.get() {
             content.target.reset_backoff();
@@ -201,12 +203,12 @@ impl PeerClient {
     }
 
     /// Sets the addresses for future connections.
-    pub fn set_addresses(&self, addresses: Vec<String>) {
+    pub(super) fn set_addresses(&self, addresses: Vec<String>) {
         self.target().set_addresses(addresses);
     }
 
     /// Sets the identity for future connections. Fails if it belongs to another zone or cannot be used for TLS.
-    pub fn set_identity(&self, identity: &NodeIdentity) -> Result<(), PkiError> {
+    pub(super) fn set_identity(&self, identity: &NodeIdentity) -> Result<(), PkiError> {
         if identity.certificate().zone != self.zone {
             return Err(PkiError::Certificate("it belongs to another zone".into()));
         }
@@ -216,12 +218,12 @@ impl PeerClient {
     }
 
     /// Sends a Raft vote or pre-vote request.
-    pub async fn vote(&self, request: VoteRequest, timeout: Duration) -> Result<VoteReply, CallError> {
+    pub(super) async fn vote(&self, request: VoteRequest, timeout: Duration) -> Result<VoteReply, CallError> {
         Ok(convert::vote_reply(self.step(Step::Vote(request), timeout).await?)?)
     }
 
     /// Notifies the member of a leadership transfer.
-    pub async fn transfer_leader(&self, request: TransferLeader, timeout: Duration) -> Result<(), CallError> {
+    pub(super) async fn transfer_leader(&self, request: TransferLeader, timeout: Duration) -> Result<(), CallError> {
         self.step(Step::Transfer(request), timeout).await.map(drop)
     }
 
@@ -234,7 +236,7 @@ impl PeerClient {
     ///
     /// When `appends` ends, the replies end after the last outstanding one. Dropping the replies drops `appends`. An
     /// append that cannot be encoded ends the stream with [`CallError::Protocol`].
-    pub async fn replicate(
+    pub(super) async fn replicate(
         &self,
         appends: impl Stream<Item = Append> + Send + 'static,
         timeout: Duration,
@@ -251,7 +253,7 @@ impl PeerClient {
 
     /// Sends a Raft snapshot of `head.total_bytes` bytes, in pieces of any size. `timeout` covers the whole transfer.
     /// The peer rejects the snapshot if `bytes` ends early.
-    pub async fn install_snapshot(
+    pub(super) async fn install_snapshot(
         &self,
         head: SnapshotHead,
         bytes: impl Stream<Item = Bytes> + Send + 'static,
@@ -269,7 +271,12 @@ impl PeerClient {
 
     /// Returns those of `inodes` (at most 65,536) that the member has open. With `as_of`, returns those that its
     /// programs use in any way once it has applied all entries before that index.
-    pub async fn held(&self, inodes: &[Ino], as_of: Option<u64>, timeout: Duration) -> Result<Vec<Ino>, CallError> {
+    pub(crate) async fn held(
+        &self,
+        inodes: &[Ino],
+        as_of: Option<u64>,
+        timeout: Duration,
+    ) -> Result<Vec<Ino>, CallError> {
         let (header, inodes) = (convert::to_header(self.zone), convert::to_inodes(inodes));
         let request = proto::HeldRequest { header, inodes, as_of };
         Ok(convert::inodes(with_timeout(timeout, self.control.transport().held(request)).await?.inodes)?)
@@ -290,7 +297,7 @@ impl PeerClient {
     }
 
     /// Returns the ranges that the member durably holds of each of `blobs` (at most 4,096).
-    pub async fn kept_content(&self, blobs: &[BlobId], timeout: Duration) -> Result<Vec<Ranges>, CallError> {
+    pub(crate) async fn kept_content(&self, blobs: &[BlobId], timeout: Duration) -> Result<Vec<Ranges>, CallError> {
         let request = proto::KeptContentRequest {
             header: convert::to_header(self.zone),
             blobs: blobs.iter().map(|blob| blob.0).collect(),
@@ -305,7 +312,7 @@ impl PeerClient {
     }
 
     /// The member's own report of its health.
-    pub async fn health(&self, timeout: Duration) -> Result<PeerHealth, CallError> {
+    pub(crate) async fn health(&self, timeout: Duration) -> Result<PeerHealth, CallError> {
         let header = convert::to_header(self.zone);
         let request = proto::KeptContentRequest { header, blobs: Vec::new(), want_health: true };
         let sent_ms = unix_ms(&*self.clock);
@@ -337,27 +344,32 @@ impl PeerClient {
     }
 
     /// Asks the member to quiesce the zone. Returns its process id if it agrees.
-    pub async fn rest(&self, offer: &QuiesceOffer, timeout: Duration) -> Result<Option<ProcessId>, CallError> {
+    pub(crate) async fn rest(&self, offer: &QuiesceOffer, timeout: Duration) -> Result<Option<ProcessId>, CallError> {
         let request = convert::to_rest(self.zone, offer);
         Ok(convert::rest_reply(&with_timeout(timeout, self.control.transport().rest(request)).await?)?)
     }
 
     /// Sends this node's incarnation history and current addresses. Returns `false` if the member recognises the data
     /// directory as a clone or an older state.
-    pub async fn greet(&self, openings: &[u64], addresses: &[String], timeout: Duration) -> Result<bool, CallError> {
+    pub(crate) async fn greet(
+        &self,
+        openings: &[u64],
+        addresses: &[String],
+        timeout: Duration,
+    ) -> Result<bool, CallError> {
         let header = convert::to_header(self.zone);
         let request = proto::GreetRequest { header, openings: openings.to_vec(), addresses: addresses.to_vec() };
         Ok(with_timeout(timeout, self.control.transport().greet(request)).await?.goes_on)
     }
 
     /// Sends a coalesced heartbeat. Returns the zones in it that are not quiescent on the member.
-    pub async fn alive(&self, alive: &Alive, timeout: Duration) -> Result<Vec<ZoneId>, CallError> {
+    pub(crate) async fn alive(&self, alive: &Alive, timeout: Duration) -> Result<Vec<ZoneId>, CallError> {
         let request = convert::to_alive(self.zone, alive);
         Ok(convert::zones(&with_timeout(timeout, self.control.transport().alive(request)).await?.awake)?)
     }
 
     /// Appends a batch of up to 15 MiB to the Raft log atomically, and returns the position of its entry.
-    pub async fn propose(&self, proposals: Vec<Proposal>, timeout: Duration) -> Result<Position, CallError> {
+    pub(super) async fn propose(&self, proposals: Vec<Proposal>, timeout: Duration) -> Result<Position, CallError> {
         use proto::propose_reply::Outcome;
         let request = convert::to_proposals(self.zone, proposals)?;
         match with_timeout(timeout, self.control.api().propose(request)).await?.outcome {
@@ -368,12 +380,12 @@ impl PeerClient {
     }
 
     /// Requests a Raft read index. A read made after applying it sees every change acknowledged before the call.
-    pub async fn read_index(&self, timeout: Duration) -> Result<u64, CallError> {
+    pub(super) async fn read_index(&self, timeout: Duration) -> Result<u64, CallError> {
         Ok(self.index(false, timeout).await?.0)
     }
 
     /// Requests a read index and a read lease. Returns the index, and whether the leader granted the lease.
-    pub async fn read_lease(&self, timeout: Duration) -> Result<(u64, bool), CallError> {
+    pub(super) async fn read_lease(&self, timeout: Duration) -> Result<(u64, bool), CallError> {
         self.index(true, timeout).await
     }
 
@@ -389,7 +401,7 @@ impl PeerClient {
     }
 
     /// Renews this node's lock session with the leader.
-    pub async fn renew_locks(&self, session: u64, timeout: Duration) -> Result<(), CallError> {
+    pub(crate) async fn renew_locks(&self, session: u64, timeout: Duration) -> Result<(), CallError> {
         use proto::renew_locks_reply::Outcome;
         let request = proto::RenewLocksRequest { header: convert::to_header(self.zone), session };
         match with_timeout(timeout, self.control.api().renew_locks(request)).await?.outcome {
@@ -401,7 +413,8 @@ impl PeerClient {
 
     /// Streams a range of a blob in checksummed pieces of at most 1 MiB. The stream is shorter if the blob ends early,
     /// and never longer. `timeout` applies to each piece.
-    pub async fn fetch_blob(
+    #[cfg(test)]
+    pub(super) async fn fetch_blob(
         &self,
         range: BlobRange,
         timeout: Duration,
@@ -449,7 +462,8 @@ impl PeerClient {
     }
 
     /// Runs a linearizable metadata query that also sees all entries before the index `at_least`.
-    pub async fn query(&self, at_least: u64, query: Query, timeout: Duration) -> Result<QueryAnswer, CallError> {
+    #[cfg(test)]
+    pub(crate) async fn query(&self, at_least: u64, query: Query, timeout: Duration) -> Result<QueryAnswer, CallError> {
         let request = convert_watch::to_query(self.zone, at_least, query);
         Ok(convert_watch::answer(with_timeout(timeout, self.control.api().query(request)).await?)?)
     }
@@ -457,7 +471,7 @@ impl PeerClient {
     /// Streams the changes from the index `from`, or from now. `timeout` applies only to opening the stream.
     ///
     /// The first event carries only the starting index. A slow reader misses changes and gets an event that says so.
-    pub async fn watch(
+    pub(crate) async fn watch(
         &self,
         from: Option<u64>,
         timeout: Duration,
@@ -469,7 +483,12 @@ impl PeerClient {
 
     /// Requests an invitation to this zone or to its child zone `child`. `ttl` is sent in whole seconds, up to
     /// `u32::MAX`.
-    pub async fn invite(&self, child: Option<ZoneId>, ttl: Duration, timeout: Duration) -> Result<Invite, CallError> {
+    pub(crate) async fn invite(
+        &self,
+        child: Option<ZoneId>,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> Result<Invite, CallError> {
         use proto::invite_reply::Outcome;
         let ttl_s = u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX);
         let request =

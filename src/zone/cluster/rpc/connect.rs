@@ -50,7 +50,7 @@ const MAX_CALLS: usize = 256;
 
 /// A client's timeouts and reconnect backoff.
 #[derive(Clone, Copy, Debug)]
-pub struct Timing {
+pub(crate) struct Timing {
     /// Timeout for connecting to one address, including the TLS handshake.
     pub connect: Duration,
     /// The backoff after the first failure. It doubles with each further failure.

@@ -10,35 +10,35 @@ use nexus_kernel::{BlobId, Ino, Name};
 use nexus_proto as proto;
 
 use super::peer::{
-    Alive, Append, AppendReply, BlobRange, JoinRequest, Joined, Padded, PeerHealth, Proposal, Resolved, RpcError,
-    SnapshotHead, TransferLeader, VoteReply, VoteRequest, ZoneAddress,
+    Alive, Append, AppendReply, BlobRange, JoinRequest, Joined, Padded, PeerHealth, Proposal, RpcError, SnapshotHead,
+    TransferLeader, VoteReply, VoteRequest, ZoneAddress,
 };
 use crate::cluster::pki::certificates::MAX_DER;
-use crate::cluster::pki::identity::{Fingerprint, ZoneId};
+use crate::cluster::pki::identity::ZoneId;
 use crate::cluster::pki::invite::{Invite, MAX_ADDRESSES, Token, check_address, check_name};
 use crate::cluster::raft::{Entry, Member, MemberId, Position, ProcessId, QuiesceOffer, Vote};
 use crate::cluster::replication::{Part, Ranges};
 
 /// The only protocol version that this build supports.
-pub const PROTOCOL_VERSION: u32 = 1;
+pub(super) const PROTOCOL_VERSION: u32 = 1;
 /// Maximum size of a stream chunk, in bytes.
-pub const MAX_CHUNK: usize = 1 << 20;
+pub(crate) const MAX_CHUNK: usize = 1 << 20;
 /// Maximum total size of the proposals in a batch or the entries in an append, in bytes.
-pub const MAX_BATCH: usize = 15 << 20;
+pub(crate) const MAX_BATCH: usize = 15 << 20;
 /// Maximum size of an encoded membership, in bytes.
 const MAX_MEMBERSHIP: usize = 1 << 20;
 /// Maximum number of entries in an append, or of proposals in a batch.
 const MAX_ITEMS: usize = 65_536;
 /// Maximum length of an incarnation history.
-pub const MAX_INCARNATIONS: usize = 512;
+pub(crate) const MAX_INCARNATIONS: usize = 512;
 /// Maximum number of inodes in a message.
-pub const MAX_INODES: usize = 65_536;
+const MAX_INODES: usize = 65_536;
 /// Maximum number of directory entries or extents in a reply.
-pub const MAX_ENTRIES: usize = 1024;
+pub(crate) const MAX_ENTRIES: usize = 1024;
 /// Maximum number of blobs in a message.
-pub const MAX_BLOBS: usize = 4096;
+const MAX_BLOBS: usize = 4096;
 /// Maximum number of zones in a coalesced heartbeat.
-pub const MAX_QUIESCENT_ZONES: usize = 4096;
+pub(crate) const MAX_QUIESCENT_ZONES: usize = 4096;
 /// Maximum number of path components.
 const MAX_COMPONENTS: usize = 4096;
 /// Maximum length of an error message, in bytes.
@@ -556,42 +556,13 @@ pub(super) fn components(components: Vec<Bytes>) -> Result<Vec<Vec<u8>>> {
     components.into_iter().map(component).collect()
 }
 
-pub(super) fn to_resolved(resolved: Resolved) -> proto::ResolveReply {
-    use proto::resolve_reply::Outcome;
-    let address = |zone: ZoneAddress| proto::ZoneAddress {
+pub(super) fn to_resolved(zone: ZoneAddress) -> proto::ResolveReply {
+    let address = proto::ZoneAddress {
         zone: Bytes::copy_from_slice(&zone.zone.0),
         addresses: zone.addresses,
         ca_fingerprint: Bytes::copy_from_slice(&zone.ca.0),
     };
-    let outcome = match resolved {
-        Resolved::Here(zone) => Outcome::Here(address(zone)),
-        Resolved::Mount { depth, zone } => Outcome::Mount(proto::MountPoint {
-            depth: u32::try_from(depth).unwrap_or(u32::MAX),
-            zone: Some(address(zone)),
-        }),
-    };
-    proto::ResolveReply { outcome: Some(outcome) }
-}
-
-/// Validates the reply to a request with `requested` path components.
-pub(super) fn resolved(reply: proto::ResolveReply, requested: usize) -> Result<Resolved> {
-    use proto::resolve_reply::Outcome;
-    let address = |address: proto::ZoneAddress| {
-        Ok(ZoneAddress {
-            zone: zone(&address.zone)?,
-            addresses: addresses(address.addresses)?,
-            ca: Fingerprint(fixed(&address.ca_fingerprint, "the CA's fingerprint")?),
-        })
-    };
-    Ok(match required(reply.outcome, "the outcome")? {
-        Outcome::Here(zone) => Resolved::Here(address(zone)?),
-        Outcome::Mount(mount) => match usize::try_from(mount.depth) {
-            Ok(depth) if (1..=requested).contains(&depth) => {
-                Resolved::Mount { depth, zone: address(required(mount.zone, "the mounted zone")?)? }
-            }
-            _ => return invalid(format!("a mount point at depth {} of {requested}", mount.depth)),
-        },
-    })
+    proto::ResolveReply { outcome: Some(proto::resolve_reply::Outcome::Here(address)) }
 }
 
 pub(super) fn addresses(addresses: Vec<String>) -> Result<Vec<String>> {

@@ -7,6 +7,7 @@ use nexus_proto as proto;
 use super::convert;
 use super::convert::{MAX_ENTRIES, Malformed};
 use super::peer::{NamedChange, Query, QueryAnswer, WatchEvent};
+#[cfg(test)]
 use crate::cluster::pki::identity::ZoneId;
 
 type Result<T> = std::result::Result<T, Malformed>;
@@ -32,6 +33,7 @@ fn name(bytes: Bytes) -> Result<Bytes> {
     }
 }
 
+#[cfg(test)]
 pub(super) fn to_query(zone: ZoneId, at_least: u64, query: Query) -> proto::QueryRequest {
     use proto::query_request::Query as Wire;
     let limit = |limit: usize| u32::try_from(limit).unwrap_or(u32::MAX);
@@ -60,6 +62,7 @@ pub(super) fn to_answer(answer: QueryAnswer) -> proto::QueryReply {
     proto::QueryReply { index: answer.index, records: answer.records }
 }
 
+#[cfg(test)]
 pub(super) fn answer(reply: proto::QueryReply) -> Result<QueryAnswer> {
     match reply.records.len() <= MAX_ENTRIES {
         true => Ok(QueryAnswer { index: reply.index, records: reply.records }),

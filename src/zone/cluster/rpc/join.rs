@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use super::client::{CallError, empty_reply, with_timeout};
 use super::connect::{Connector, Target, Timing};
 use super::convert;
-use super::peer::{JoinRequest, Joined, Resolved, RpcError, ZoneAddress};
+use super::peer::{JoinRequest, Joined, RpcError, ZoneAddress};
 use super::service::{INVITE_TOKEN, MAX_SMALL, REPLICA_BYTES};
 use crate::cluster::pki::certificates::{NodeIdentity, NodeKey, PkiError};
 use crate::cluster::pki::identity::Fingerprint;
@@ -29,7 +29,7 @@ const MAX_HOPS: usize = 5;
 const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An anonymous client of a zone. It trusts exactly the members certified by the CA with the given fingerprint.
-pub struct JoinClient {
+pub(crate) struct JoinClient {
     zone: ZoneAddress,
     clock: Arc<dyn Clock>,
     handle: Handle,
@@ -38,12 +38,12 @@ pub struct JoinClient {
 
 impl JoinClient {
     /// Creates a client for `zone` that runs on the runtime of `handle`.
-    pub fn new(zone: ZoneAddress, clock: Arc<dyn Clock>, handle: Handle, timing: Timing) -> JoinClient {
+    fn new(zone: ZoneAddress, clock: Arc<dyn Clock>, handle: Handle, timing: Timing) -> JoinClient {
         JoinClient { zone, clock, handle, timing }
     }
 
     /// Creates a client for the zone of an invitation.
-    pub fn invited(invite: &Invite, clock: Arc<dyn Clock>, handle: Handle, timing: Timing) -> JoinClient {
+    pub(crate) fn invited(invite: &Invite, clock: Arc<dyn Clock>, handle: Handle, timing: Timing) -> JoinClient {
         let zone = ZoneAddress { zone: invite.zone, addresses: invite.addresses.clone(), ca: invite.ca };
         JoinClient::new(zone, clock, handle, timing)
     }
@@ -54,7 +54,7 @@ impl JoinClient {
     /// redirects to the leader; `timeout` applies to each attempt.
     ///
     /// After [`CallError::TimedOut`] or [`CallError::Unreachable`], the token may have been consumed.
-    pub async fn join(
+    pub(crate) async fn join(
         &self,
         invite: &Invite,
         key: &NodeKey,
@@ -78,15 +78,6 @@ impl JoinClient {
             }
         }
         Err(RpcError::Unavailable("too many redirects; the zone may have no leader".into()).into())
-    }
-
-    /// Resolves a path up to the first mount point. The components must be valid file names.
-    pub async fn resolve(&self, components: Vec<Vec<u8>>, timeout: Duration) -> Result<Resolved, CallError> {
-        let requested = components.len();
-        let components = components.into_iter().map(Bytes::from).collect();
-        let request = proto::ResolveRequest { header: convert::to_header(self.zone.zone), components };
-        let reply = with_timeout(timeout, self.api(self.zone.addresses.clone())?.resolve(request)).await?;
-        Ok(convert::resolved(reply, requested)?)
     }
 
     /// Asks how many bytes of replicas a new member would get.

@@ -33,7 +33,7 @@ const LIVENESS_RETRY: Duration = Duration::from_millis(100);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// The RPC clients for a zone's members, created on first use.
-pub struct ClientLinks {
+pub(crate) struct ClientLinks {
     identity: Mutex<NodeIdentity>,
     clock: Arc<dyn Clock>,
     runtime: Handle,
@@ -77,7 +77,7 @@ impl ClientLinks {
     }
 
     /// Sets the members between which tunnels may lead. Returns the clients for all but this one.
-    pub fn set_members(&self, members: &BTreeMap<MemberId, Member>) -> BTreeMap<MemberId, PeerClient> {
+    pub(crate) fn set_members(&self, members: &BTreeMap<MemberId, Member>) -> BTreeMap<MemberId, PeerClient> {
         let me = self.identity.lock().certificate().member;
         let mut peers = BTreeMap::new();
         for (id, member) in members {
@@ -103,7 +103,7 @@ impl ClientLinks {
     }
 
     /// Tries the addresses `now` first for a member, until its addresses in the membership change.
-    pub fn override_addresses(&self, id: MemberId, member: &Member, now: Vec<String>) {
+    pub(crate) fn override_addresses(&self, id: MemberId, member: &Member, now: Vec<String>) {
         match now == member.addresses {
             true => drop(self.overrides.lock().remove(&id)),
             false => drop(self.overrides.lock().insert(id, AddressOverride { known: member.addresses.clone(), now })),
@@ -112,7 +112,7 @@ impl ClientLinks {
     }
 
     /// Returns the client for a member.
-    pub fn client(&self, id: MemberId, member: &Member) -> Result<PeerClient> {
+    pub(crate) fn client(&self, id: MemberId, member: &Member) -> Result<PeerClient> {
         let mut clients = self.clients.lock();
         let now = self.addresses(id, member);
         if let Some((addresses, client)) = clients.get_mut(&id) {
@@ -134,19 +134,19 @@ impl ClientLinks {
 
 impl ClientLinks {
     /// Returns the identity that new connections present.
-    pub fn identity(&self) -> NodeIdentity {
+    pub(crate) fn identity(&self) -> NodeIdentity {
         self.identity.lock().clone()
     }
 
     /// Presents a renewed certificate on new connections.
-    pub fn renew(&self, identity: &NodeIdentity) -> std::result::Result<(), PkiError> {
+    pub(crate) fn renew(&self, identity: &NodeIdentity) -> std::result::Result<(), PkiError> {
         let clients = self.clients.lock();
         *self.identity.lock() = identity.clone();
         clients.values().try_for_each(|(_, client)| client.set_identity(identity))
     }
 
     /// Updates the existing clients, and so any new replication streams, to the addresses in `members`.
-    pub fn follow(&self, members: &BTreeMap<MemberId, Member>) {
+    pub(crate) fn follow(&self, members: &BTreeMap<MemberId, Member>) {
         for (id, (addresses, client)) in self.clients.lock().iter_mut() {
             let Some(now) = members.get(id).map(|member| self.addresses(*id, member)) else { continue };
             if **addresses != *now {
@@ -164,7 +164,7 @@ impl ClientLinks {
     }
 
     /// Returns whether a member responds before `until`.
-    pub async fn is_alive(&self, id: MemberId, member: &Member, until: Instant) -> bool {
+    pub(crate) async fn is_alive(&self, id: MemberId, member: &Member, until: Instant) -> bool {
         let Ok(client) = self.client(id, member) else { return false };
         loop {
             let left = until.saturating_duration_since(Instant::now());
@@ -196,7 +196,7 @@ impl ClientLinks {
 
     /// Asks a member whether it has revoked this node. Returns `None` if it does not respond or does not know. Must not
     /// be called from an async task.
-    pub fn has_revoked_us(&self, id: MemberId, member: &Member) -> Option<bool> {
+    pub(crate) fn has_revoked_us(&self, id: MemberId, member: &Member) -> Option<bool> {
         let client = self.client(id, member).ok()?;
         match self.runtime.block_on(client.read_index(REQUEST_TIMEOUT)) {
             Err(CallError::Refused(rpc::RpcError::Denied(_))) => Some(true),
@@ -382,19 +382,19 @@ fn framed_bytes(mut outgoing: Outgoing) -> Result<u64> {
 
 /// Reassembles the length-prefixed pieces of a Raft snapshot from arbitrarily split chunks.
 #[derive(Default)]
-pub struct Frames(BytesMut);
+pub(crate) struct Frames(BytesMut);
 
 impl Frames {
     /// Maximum size of a piece.
     const MAX_PIECE: usize = 64 << 20;
 
     /// Appends received bytes.
-    pub fn feed(&mut self, bytes: &[u8]) {
+    pub(crate) fn feed(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 
     /// Returns the next complete piece, if there is one.
-    pub fn next(&mut self) -> Result<Option<Bytes>> {
+    pub(crate) fn next(&mut self) -> Result<Option<Bytes>> {
         let Some(head) = self.0.first_chunk::<4>() else { return Ok(None) };
         let len = u32::from_be_bytes(*head) as usize;
         if len > Self::MAX_PIECE {
@@ -408,7 +408,7 @@ impl Frames {
     }
 
     /// Returns whether no partial piece remains.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }

@@ -1,6 +1,6 @@
 //! The RPC layer: gRPC over TLS, mutually authenticated with each zone's own CA.
 //!
-//! It transports, authenticates and validates messages. An implementation of [`Peer`] gives them their meaning.
+//! It transports, authenticates and validates messages. An implementation of `Peer` gives them their meaning.
 
 mod client;
 mod connect;
@@ -18,18 +18,18 @@ mod service;
 mod tests;
 pub(crate) mod tunnel;
 
-pub(crate) use client::Lane;
-pub use client::{CallError, PeerClient};
-pub use connect::Timing;
-pub use convert::{
-    MAX_BATCH, MAX_CHUNK, MAX_ENTRIES, MAX_INCARNATIONS, MAX_INODES, MAX_QUIESCENT_ZONES, PROTOCOL_VERSION,
+pub(crate) use client::{CallError, Lane, PeerClient};
+pub(crate) use connect::Timing;
+#[cfg(test)]
+use convert::{MAX_BATCH, MAX_CHUNK, MAX_ENTRIES};
+pub(crate) use convert::{MAX_INCARNATIONS, MAX_QUIESCENT_ZONES};
+pub(crate) use join::JoinClient;
+pub(crate) use peer::{
+    Admission, Alive, Append, AppendReply, BoxStream, Caller, ContentCheck, JoinRequest, Joined, NamedChange, Padded,
+    Peer, PeerAuthorizer, Proposal, Query, QueryAnswer, RpcError, RpcFuture, SnapshotHead, TransferLeader, VoteReply,
+    VoteRequest, WatchEvent, ZoneAddress,
 };
-pub use join::JoinClient;
-pub use peer::{
-    Admission, Alive, Append, AppendReply, BlobRange, BoxStream, Caller, JoinRequest, Joined, NamedChange, Peer,
-    PeerAuthorizer, PeerHealth, Proposal, Query, QueryAnswer, Resolved, RpcError, RpcFuture, SnapshotHead,
-    TransferLeader, VoteReply, VoteRequest, WatchEvent, ZoneAddress,
-};
-pub use peer::{ContentCheck, Padded};
-pub use refusals::{Reason, Refusals};
-pub use server::{Limits, ServedZones, Server, ServerParts};
+pub use peer::{BlobRange, PeerHealth};
+#[cfg(test)]
+pub(crate) use refusals::Reason;
+pub(crate) use server::{Limits, ServedZones, Server, ServerParts};

@@ -11,20 +11,20 @@ use nexus_kernel::{BlobId, Ino};
 
 use crate::cluster::pki::identity::{Fingerprint, MembershipProofs, ZoneId};
 use crate::cluster::pki::invite::{Invite, Token};
-pub use crate::cluster::raft::{Append, TransferLeader, VoteReply, VoteRequest};
+pub(crate) use crate::cluster::raft::{Append, TransferLeader, VoteReply, VoteRequest};
 use crate::cluster::raft::{Member, MemberId, Position, ProcessId, QuiesceOffer, Vote};
 use crate::cluster::replication::serving::Gaps;
 use crate::cluster::replication::{Part, Ranges};
 
 /// A boxed, sendable stream.
-pub type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
+pub(crate) type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
 
 /// The future returned by an RPC handler. It is dropped at any await point if the caller cancels.
-pub type RpcFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, RpcError>> + Send + 'a>>;
+pub(crate) type RpcFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, RpcError>> + Send + 'a>>;
 
 /// An error returned by an RPC handler.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum RpcError {
+pub(crate) enum RpcError {
     /// The request must go to the leader. Only the leader-only calls (propose, read index, renew locks, join, invite)
     /// transmit this variant; the others turn it into `Unavailable`.
     #[error("this member is not the zone's leader")]
@@ -50,7 +50,7 @@ pub enum RpcError {
 
 /// The authenticated sender of a request, as identified by its certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Caller {
+pub(crate) struct Caller {
     /// The zone of the connection and the request.
     pub zone: ZoneId,
     /// The caller's member id.
@@ -65,7 +65,7 @@ pub struct Caller {
 
 /// The reply to one [`Append`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum AppendReply {
+pub(crate) enum AppendReply {
     /// All entries are in the log.
     Success,
     /// The log matches only up to this position, or not at all if `None`.
@@ -78,7 +78,7 @@ pub enum AppendReply {
 
 /// The metadata sent ahead of a Raft snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SnapshotHead {
+pub(crate) struct SnapshotHead {
     /// The leader's vote.
     pub vote: Vote,
     /// An id that is unique in the zone: 1 to 255 bytes without control characters.
@@ -93,7 +93,7 @@ pub struct SnapshotHead {
 
 /// An encoded proposal. A whole batch is limited to 15 MiB.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Proposal {
+pub(crate) struct Proposal {
     /// The encoded commands.
     pub bytes: Bytes,
     /// How long the proposer will wait. Sent in whole milliseconds, up to `u32::MAX`.
@@ -115,7 +115,7 @@ pub struct BlobRange {
 
 /// Consecutive bytes of a blob, some of which may only be padding.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Padded {
+pub(crate) struct Padded {
     /// The bytes.
     pub bytes: Bytes,
     /// The ranges of the blob for which the sender has put zeros. They must never be taken for content.
@@ -130,7 +130,7 @@ impl From<Bytes> for Padded {
 
 /// A node's request to become a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct JoinRequest {
+pub(crate) struct JoinRequest {
     /// The token from its invitation.
     pub token: Token,
     /// A PKCS#10 request, DER. This is the only field that is still unvalidated;
@@ -144,7 +144,7 @@ pub struct JoinRequest {
 
 /// The reply to a successful join.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Joined {
+pub(crate) struct Joined {
     /// The new member's certificate, DER.
     pub certificate: Bytes,
     /// The CA's certificate, DER.
@@ -161,7 +161,7 @@ pub struct Joined {
 
 /// A metadata query.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Query {
+pub(crate) enum Query {
     /// An inode's attributes.
     Inode(Ino),
     /// The inode and attributes for a name in a directory.
@@ -174,7 +174,7 @@ pub enum Query {
 
 /// The result of a [`Query`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct QueryAnswer {
+pub(crate) struct QueryAnswer {
     /// The result reflects all log entries before this index.
     pub index: u64,
     /// The encoded records. `zone_api.proto` describes them for each query.
@@ -209,7 +209,7 @@ pub struct WatchEvent {
 
 /// How to reach and authenticate a zone.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ZoneAddress {
+pub(crate) struct ZoneAddress {
     /// The zone's id.
     pub zone: ZoneId,
     /// At most [`MAX_ADDRESSES`](crate::cluster::pki::MAX_ADDRESSES) member addresses, in order of preference.
@@ -218,23 +218,9 @@ pub struct ZoneAddress {
     pub ca: Fingerprint,
 }
 
-/// The result of one step of path resolution.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Resolved {
-    /// The path lies within the queried zone.
-    Here(ZoneAddress),
-    /// The path crosses a mount point.
-    Mount {
-        /// The number of components up to the mount point: at least 1, and at most the number requested.
-        depth: usize,
-        /// The zone that is mounted there.
-        zone: ZoneAddress,
-    },
-}
-
 /// A coalesced heartbeat, which covers all the quiescent zones that one process leads.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Alive {
+pub(crate) struct Alive {
     /// The sending process.
     pub process: ProcessId,
     /// At most [`MAX_QUIESCENT_ZONES`](super::MAX_QUIESCENT_ZONES) zones, each with the sender's term as leader.
@@ -276,7 +262,7 @@ pub struct PeerHealth {
 
 /// The authorisation status of a certificate signed by a zone's CA.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Admission {
+pub(crate) enum Admission {
     /// The holder is a member, or is accepted as one.
     Member,
     /// The holder is a member, but ran a release older than 0.5.0 when the zone last heard from it.
@@ -291,7 +277,7 @@ pub enum Admission {
 ///
 /// It is called for every request and every stream message, so it must be fast: a table lookup, without disk or network
 /// I/O.
-pub trait PeerAuthorizer: Send + Sync + 'static {
+pub(crate) trait PeerAuthorizer: Send + Sync + 'static {
     /// Returns the caller's current status in its zone.
     fn admission(&self, caller: &Caller) -> Admission;
 
@@ -302,7 +288,7 @@ pub trait PeerAuthorizer: Send + Sync + 'static {
 
 /// Whether a zone's members have all of its content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ContentCheck {
+pub(crate) enum ContentCheck {
     /// They do not, or nobody knows.
     Unconfirmed,
     /// They are reading their copies.
@@ -315,7 +301,7 @@ pub enum ContentCheck {
 ///
 /// One implementation serves all the node's zones; each call names its zone. Calls arrive concurrently and unordered,
 /// except for the messages of one stream. The returned futures and streams may be dropped at any point.
-pub trait Peer: Send + Sync + 'static {
+pub(crate) trait Peer: Send + Sync + 'static {
     /// Handles a Raft vote or pre-vote request.
     fn vote(&self, caller: Caller, request: VoteRequest) -> RpcFuture<'_, VoteReply>;
 
@@ -412,7 +398,7 @@ pub trait Peer: Send + Sync + 'static {
     /// The bytes of replicas that a new member would get. The caller is unauthenticated, so it needs a valid token.
     fn replica_bytes(&self, zone: ZoneId, token: Token) -> RpcFuture<'_, u64>;
 
-    /// Resolves a path of at most 4,096 valid components from the zone's root. The caller may be unauthenticated, so
-    /// the reply must reveal only what the next step needs.
-    fn resolve(&self, zone: ZoneId, components: Vec<Vec<u8>>) -> RpcFuture<'_, Resolved>;
+    /// Returns how to reach the zone, whatever path is asked for: the caller may be unauthenticated, so the reply must reveal
+    /// only what the next step needs.
+    fn resolve(&self, zone: ZoneId, components: Vec<Vec<u8>>) -> RpcFuture<'_, ZoneAddress>;
 }

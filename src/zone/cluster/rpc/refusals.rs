@@ -14,16 +14,16 @@ macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
         /// Why a connection or request was refused.
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-        pub enum Reason {
+        pub(crate) enum Reason {
             $($(#[$doc])* $name,)*
         }
 
         impl Reason {
             /// All reasons.
-            pub const ALL: &[Reason] = &[$(Reason::$name),*];
+            pub(crate) const ALL: &[Reason] = &[$(Reason::$name),*];
 
             /// Returns the label used in logs and error messages.
-            pub fn as_str(self) -> &'static str {
+            pub(crate) fn as_str(self) -> &'static str {
                 match self { $(Reason::$name => $text,)* }
             }
         }
@@ -72,7 +72,7 @@ struct Logged {
 }
 
 /// Counters, one for each [`Reason`].
-pub struct Refusals {
+pub(crate) struct Refusals {
     slots: Vec<(AtomicU64, Mutex<Logged>)>,
 }
 
@@ -84,7 +84,8 @@ impl Default for Refusals {
 
 impl Refusals {
     /// Returns the number of refusals for `reason`.
-    pub fn count(&self, reason: Reason) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn count(&self, reason: Reason) -> u64 {
         self.slots.get(reason as usize).map_or(0, |slot| slot.0.load(Ordering::Relaxed))
     }
 

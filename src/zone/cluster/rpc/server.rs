@@ -38,7 +38,7 @@ use crate::cluster::raft::MemberId;
 
 /// The server's limits and timeouts. The stream limits are per connection; the others are per node.
 #[derive(Clone, Debug)]
-pub struct Limits {
+pub(crate) struct Limits {
     /// Maximum number of connections, including those still in the handshake.
     pub connections: usize,
     /// Maximum number of anonymous connections, which have no client certificate.
@@ -92,7 +92,7 @@ const LIFETIME_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration:
 
 /// The zones that a node serves, each with its TLS identity. It can be changed while the server runs.
 #[derive(Default)]
-pub struct ServedZones {
+pub(crate) struct ServedZones {
     served: RwLock<HashMap<ZoneId, ZoneTls>>,
     /// One element for each live [`Opening`].
     opening: Mutex<Vec<ZoneId>>,
@@ -122,7 +122,7 @@ struct ZoneTls {
 impl ServedZones {
     /// Starts to serve a zone, or replaces its certificate for new connections. Fails if `identity` cannot be used for
     /// TLS.
-    pub fn put(&self, identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> std::result::Result<(), PkiError> {
+    pub(crate) fn put(&self, identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> std::result::Result<(), PkiError> {
         let config = tls::server(identity, clock).map_err(|error| PkiError::Certificate(error.to_string()))?;
         let member = identity.certificate().member;
         self.served.write().insert(identity.certificate().zone, ZoneTls { member, config: Arc::new(config) });
@@ -130,7 +130,7 @@ impl ServedZones {
     }
 
     /// Stops serving a zone. New connections, and requests on existing ones, are refused.
-    pub fn remove(&self, zone: ZoneId) {
+    pub(crate) fn remove(&self, zone: ZoneId) {
         self.served.write().remove(&zone);
         self.tunnels.lock().remove(&zone);
     }
@@ -177,7 +177,7 @@ impl ServedZones {
 }
 
 /// The dependencies and settings of a [`Server`].
-pub struct ServerParts {
+pub(crate) struct ServerParts {
     /// Handles the requests.
     pub peer: Arc<dyn Peer>,
     /// Decides which certificates belong to members.
@@ -211,8 +211,9 @@ pub(super) struct Connection {
 }
 
 /// A running server. Dropping it stops it without waiting.
-pub struct Server {
+pub(crate) struct Server {
     address: SocketAddr,
+    #[cfg(test)]
     refusals: Arc<Refusals>,
     stop: watch::Sender<bool>,
     task: Option<JoinHandle<()>>,
@@ -221,7 +222,7 @@ pub struct Server {
 impl Server {
     /// Serves `listener` on the runtime of `handle`, which must have I/O and timers enabled. Fails if the listener
     /// cannot be registered with it.
-    pub fn start(listener: std::net::TcpListener, handle: &Handle, parts: ServerParts) -> Result<Server> {
+    pub(crate) fn start(listener: std::net::TcpListener, handle: &Handle, parts: ServerParts) -> Result<Server> {
         let failed = |error| Error::from_io("cannot listen for other nodes", &error);
         listener.set_nonblocking(true).map_err(failed)?;
         let _entered = handle.enter();
@@ -238,21 +239,28 @@ impl Server {
         });
         let reversed = shared.parts.zones.switchboard.attach(address);
         let task = Some(handle.spawn(accept(listener, reversed, shared, stopped)));
-        Ok(Server { address, refusals, stop, task })
+        Ok(Server {
+            address,
+            #[cfg(test)]
+            refusals,
+            stop,
+            task,
+        })
     }
 
     /// Returns the bound address.
-    pub fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Returns the counts of refused connections and requests.
-    pub fn refusals(&self) -> &Refusals {
+    #[cfg(test)]
+    pub(crate) fn refusals(&self) -> &Refusals {
         &self.refusals
     }
 
     /// Stops accepting connections, and waits up to [`Limits::shutdown`] for the requests in flight.
-    pub async fn shutdown(mut self) {
+    pub(crate) async fn shutdown(mut self) {
         self.stop.send_replace(true);
         if let Some(task) = self.task.take() {
             // This fails only if the runtime has already cancelled the task.

@@ -40,7 +40,7 @@ pub const BACKUPS: Numbered<Backup> = Numbered::at("store/backup/");
 /// By the member's id.
 pub const MEMBERS: Numbered<MemberAccess> = Numbered::at("store/member/");
 /// By the member's id. Release 0.3.0 wrote it. It is only deleted, with its member.
-pub const MEMBER_HORIZONS: Numbered<u64> = Numbered::at("store/member-horizon/");
+pub(crate) const MEMBER_HORIZONS: Numbered<u64> = Numbered::at("store/member-horizon/");
 /// By the source blob, the object and the offset in that.
 pub(super) const FORWARDS: Numbered<Vec<Forward>> = Numbered::at("store/forward/");
 

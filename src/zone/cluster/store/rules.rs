@@ -27,13 +27,13 @@ use super::records::{
 use crate::cluster::raft::ZoneSettings;
 
 /// Whether a command moves extents into a zone's store.
-pub fn is_upload(command: &Command) -> bool {
+pub(crate) fn is_upload(command: &Command) -> bool {
     matches!(command, Command::Relocate { moves, .. } if moves.iter().any(|moved| moved.to.blob.is_zone_object()))
 }
 
 /// Checks a command that the state machine has accepted on `state`, and adds its effects on the store's records. Fails
 /// with [`Error::Conflict`] if the command comes too late. `writer` is the store's writer id.
-pub fn apply(state: &dyn MetaRead, writer: u32, command: &Command, applied: &mut Applied) -> Result<()> {
+pub(crate) fn apply(state: &dyn MetaRead, writer: u32, command: &Command, applied: &mut Applied) -> Result<()> {
     let mut rules = Rules { state, applied };
     match command {
         Command::Relocate { from, moves, .. } if is_upload(command) => rules.relocate(*from, moves)?,

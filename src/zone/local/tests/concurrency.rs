@@ -72,7 +72,7 @@ fn reads_and_writes_continue_during_a_flush() {
     let digest = zone.digest().unwrap();
     zone.checkpoint().unwrap();
     assert_eq!(zone.digest().unwrap(), digest);
-    assert_eq!(crate::digest(&*metastore.snapshot().unwrap()).unwrap(), digest);
+    assert_eq!(crate::digest::digest(&*metastore.snapshot().unwrap()).unwrap(), digest);
 }
 
 /// A metastore whose commits invalidate older read transactions, as reopening its file would, and then block at a gate.

@@ -120,7 +120,7 @@ fn digest_after(
     }
     batch.writes.extend(writes);
     copy.commit(&batch, Durability::Buffered).unwrap();
-    crate::digest(&*copy.snapshot().unwrap()).unwrap()
+    crate::digest::digest(&*copy.snapshot().unwrap()).unwrap()
 }
 
 #[test]

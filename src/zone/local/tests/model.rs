@@ -20,7 +20,7 @@ fn reference() -> DirectZone {
 fn digest_of(zone: &dyn Zone) -> u128 {
     let mut digest = 0;
     zone.read(&mut |state| {
-        digest = crate::digest(state)?;
+        digest = crate::digest::digest(state)?;
         Ok(())
     })
     .unwrap();

@@ -9,7 +9,7 @@ use super::*;
 
 /// A metastore whose commits can be made to fail.
 #[derive(Default)]
-pub struct Failing {
+pub(crate) struct Failing {
     store: MemoryMetastore,
     pub failure: Mutex<Option<Error>>,
 }

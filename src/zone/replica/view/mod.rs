@@ -19,7 +19,7 @@ use super::caches::{Caches, Place};
 use super::memtable::{Change, MemTable};
 
 /// The layers that make up the state. Modified under a lock, by one command at a time.
-pub struct View {
+pub(crate) struct View {
     /// The memtable that receives changes.
     pub active: MemTable,
     /// The memtable that is being flushed.
@@ -43,7 +43,7 @@ pub struct View {
 }
 
 /// Drops the paths that a command outdates.
-pub fn invalidate_paths(paths: &mut DirectoryPaths, applied: &Applied) {
+pub(crate) fn invalidate_paths(paths: &mut DirectoryPaths, applied: &Applied) {
     for (table, key, _) in &applied.writes {
         if *table == Table::Sys
             && key.first() == Some(&NAME)
@@ -62,7 +62,7 @@ pub fn invalidate_paths(paths: &mut DirectoryPaths, applied: &Applied) {
 
 impl View {
     /// Starts from `base`, with empty memtables.
-    pub fn new(base: Base) -> Result<View> {
+    pub(crate) fn new(base: Base) -> Result<View> {
         let (usage, info) = (base.usage()?, base.zone_info()?);
         let (head, quota_dirs) = (base.get(Table::Sys, &[HEAD])?, base.get(Table::Sys, &[QUOTA])?);
         Ok(View {
@@ -82,7 +82,7 @@ impl View {
     }
 
     /// Returns a copy that later changes and flushes do not affect.
-    pub fn copy(&self) -> View {
+    pub(crate) fn copy(&self) -> View {
         View {
             active: self.active.clone(),
             frozen: self.frozen.clone(),
@@ -98,22 +98,22 @@ impl View {
     }
 
     /// The zone's counters.
-    pub fn usage(&self) -> Usage {
+    pub(crate) fn usage(&self) -> Usage {
         self.usage
     }
 
     /// The zone's constants; `None` before it is formatted.
-    pub fn info(&self) -> Option<ZoneInfo> {
+    pub(crate) fn info(&self) -> Option<ZoneInfo> {
         self.info
     }
 
     /// The layer in the metastore.
-    pub fn base(&self) -> &Base {
+    pub(super) fn base(&self) -> &Base {
         &self.base
     }
 
     /// The changes in both memtables.
-    pub fn pending_writes(&self) -> PendingWrites {
+    pub(crate) fn pending_writes(&self) -> PendingWrites {
         let mut pending = PendingWrites::default();
         for memtable in std::iter::once(&self.active).chain(self.frozen.as_deref()) {
             pending.records += memtable.len() as u64;
@@ -123,7 +123,7 @@ impl View {
     }
 
     /// Applies the writes of an executed command.
-    pub fn apply(&mut self, applied: Applied, lsn: Lsn, caches: &Caches) -> Result<()> {
+    pub(crate) fn apply(&mut self, applied: Applied, lsn: Lsn, caches: &Caches) -> Result<()> {
         invalidate_paths(&mut self.directory_paths, &applied);
         for (table, key, change) in applied.writes {
             match table {
@@ -183,14 +183,14 @@ impl View {
     }
 
     /// Freezes the active memtable for a flush. There must be no frozen one.
-    pub fn freeze(&mut self) {
+    pub(crate) fn freeze(&mut self) {
         debug_assert!(self.frozen.is_none());
         self.frozen = Some(Arc::new(std::mem::take(&mut self.active)));
     }
 
     /// Switches to a base that includes the frozen memtable, and returns that memtable. `first_new_ino` is
     /// [`Base::first_new_ino`], which the caller reads before it takes the lock.
-    pub fn rebase(&mut self, base: Base, first_new_ino: u64) -> Option<Arc<MemTable>> {
+    pub(crate) fn rebase(&mut self, base: Base, first_new_ino: u64) -> Option<Arc<MemTable>> {
         self.base = base;
         // The cache misses changes to entries above this number, so it must not fall below a cached one.
         self.first_new_ino = self.first_new_ino.max(first_new_ino);
@@ -204,13 +204,13 @@ impl View {
     }
 
     /// The change to a key in either memtable, if there is one.
-    pub fn pending(&self, table: Table, key: &[u8]) -> Option<&Change> {
+    pub(super) fn pending(&self, table: Table, key: &[u8]) -> Option<&Change> {
         self.active.get(table, key).or_else(|| self.frozen.as_ref()?.get(table, key))
     }
 
     /// Whether this key, and every greater key of its table, belongs to an inode created after the base. This avoids
     /// metastore lookups, above all for new directories and files.
-    pub fn is_newer_than_base(&self, table: Table, key: &[u8]) -> bool {
+    pub(super) fn is_newer_than_base(&self, table: Table, key: &[u8]) -> bool {
         is_keyed_by_inode(table)
             && key.first_chunk::<8>().is_some_and(|ino| u64::from_be_bytes(*ino) >= self.first_new_ino)
     }
@@ -253,7 +253,7 @@ impl View {
 }
 
 /// A consistent reader of the state. Its borrow of the layers excludes changes.
-pub struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     /// The state.
     pub view: &'a View,
     /// Its caches.

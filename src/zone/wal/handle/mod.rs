@@ -25,7 +25,7 @@ use super::writer::{ImagesUpTo, Writer};
 ///
 /// - Opening modifies no WAL file. The first write completes recovery.
 /// - When [`Wal::append`] returns, the record survives a SIGKILL of this process.
-/// - When [`Wal::sync_to`] returns, all records up to that LSN, and the content written before their last command,
+/// - When `Wal::sync_to` returns, all records up to that LSN, and the content written before their last command,
 ///   survive a power loss. Concurrent callers share one sync.
 /// - After a failed sync, or a write with an unknown outcome, all writes fail with [`Error::Unavailable`].
 /// - Dropping the WAL without [`Wal::close`] is equivalent to a crash.
@@ -150,7 +150,7 @@ impl Wal {
     }
 
     /// Last record known to be durable.
-    pub fn durable(&self) -> Lsn {
+    pub(crate) fn durable(&self) -> Lsn {
         self.group_commit.durable()
     }
 
@@ -177,7 +177,7 @@ impl Wal {
     }
 
     /// Activates the WAL and returns its epoch, which increases each time the WAL is opened for writing.
-    pub fn epoch(&self) -> Result<u32> {
+    pub(crate) fn epoch(&self) -> Result<u32> {
         match &*self.writing()? {
             State::Writing(writer) => Ok(writer.epoch()),
             State::Found(_) | State::Closed => Err(closed()),
@@ -230,7 +230,7 @@ impl Wal {
     ///
     /// Content and WAL may reach the disk in either order, because recovery verifies the content of records not known
     /// to be durable. The call waits for both.
-    pub fn sync_to(&self, lsn: Lsn) -> Result<()> {
+    pub(crate) fn sync_to(&self, lsn: Lsn) -> Result<()> {
         self.sync_by(lsn, |content| content.sync())
     }
 
@@ -300,7 +300,7 @@ impl Wal {
 
     /// The background variant of [`Wal::sync_to`]. It syncs content in place, without blocking concurrent foreground
     /// syncs on that.
-    pub fn sync_behind(&self, lsn: Lsn) -> Result<()> {
+    pub(crate) fn sync_behind(&self, lsn: Lsn) -> Result<()> {
         let images = match &*self.state.lock() {
             State::Writing(writer) if writer.unsettled_bytes() > 0 || lsn > self.durable() => writer.images(),
             _ => return self.check(),
@@ -311,7 +311,7 @@ impl Wal {
 
     /// Whether a background sync may be postponed, because the content that it would write to this disk is being
     /// uploaded.
-    pub fn may_wait(&self) -> bool {
+    pub(crate) fn may_wait(&self) -> bool {
         self.content.is_uploading()
     }
 
@@ -334,13 +334,13 @@ impl Wal {
     }
 
     /// The bytes of content journaled since the WAL was opened.
-    pub fn image_bytes(&self) -> u64 {
+    pub(crate) fn image_bytes(&self) -> u64 {
         self.image_bytes.load(Ordering::Relaxed)
     }
 
     /// Appends a mark that records the durable LSN, unless a record already does. Meant for idle periods. Recovery can
     /// then tell damage to earlier records from a torn tail.
-    pub fn mark(&self) -> Result<()> {
+    pub(crate) fn mark(&self) -> Result<()> {
         let wanted = match &*self.state.lock() {
             State::Writing(writer) => writer.wants_mark(self.durable()),
             State::Found(_) | State::Closed => false,

@@ -66,7 +66,7 @@ impl Wal {
     }
 
     /// Whether any full segment is retained.
-    pub fn keeps_segments(&self) -> bool {
+    pub(crate) fn keeps_segments(&self) -> bool {
         match &*self.state.lock() {
             State::Writing(writer) => writer.full_segments() > 0,
             State::Found(_) | State::Closed => false,
@@ -74,7 +74,7 @@ impl Wal {
     }
 
     /// The number of full segments that a zone still needs.
-    pub fn held_back_by(&self, zone: ZoneIndex) -> u64 {
+    pub(crate) fn held_back_by(&self, zone: ZoneIndex) -> u64 {
         match &*self.state.lock() {
             State::Writing(writer) => writer.held_back_by(zone),
             State::Found(_) | State::Closed => 0,
@@ -83,7 +83,7 @@ impl Wal {
 
     /// Records that the metastore of `zone` durably includes everything up to `checkpoint`. Segments that are no longer
     /// needed are recycled or deleted.
-    pub fn checkpointed(&self, zone: ZoneIndex, checkpoint: Lsn) -> Result<()> {
+    pub(crate) fn checkpointed(&self, zone: ZoneIndex, checkpoint: Lsn) -> Result<()> {
         match &mut *self.writing()? {
             State::Writing(writer) => writer.checkpointed(zone, checkpoint),
             State::Found(_) | State::Closed => return Err(closed()),
@@ -117,7 +117,7 @@ impl Wal {
     }
 
     /// Frees all the disk space that the WAL can do without: records that no zone needs, and surplus spare segments.
-    pub fn shrink(&self) -> Result<()> {
+    pub(crate) fn shrink(&self) -> Result<()> {
         if self.kept_segments() > 0 {
             self.keep_after(None);
             self.trim()?;
@@ -136,7 +136,7 @@ impl Wal {
 
     /// Stops retaining records for a deleted zone. Must be repeated after each open for as long as the WAL has records
     /// of that zone.
-    pub fn forget(&self, zone: ZoneIndex) -> Result<()> {
+    pub(crate) fn forget(&self, zone: ZoneIndex) -> Result<()> {
         let mut state = self.writing()?;
         if let State::Writing(writer) = &mut *state {
             writer.forget(zone);

@@ -14,20 +14,20 @@ use crate::adapter::FuseHandler;
 use crate::adapter::translate::context;
 
 /// The handle of every file that the thread opens.
-pub const HANDLE: u64 = u64::MAX - 1;
+pub(super) const HANDLE: u64 = u64::MAX - 1;
 /// The node of a directory that only the thread finds, under [`FuseHandler::alias_prefix`]. Nobody watches it.
-pub const SCRATCH_DIR: u64 = u64::MAX - 1;
+pub(super) const SCRATCH_DIR: u64 = u64::MAX - 1;
 /// The node of the next placeholder.
 static PLACEHOLDER: AtomicU64 = AtomicU64::new(SCRATCH_DIR - 1);
 
 /// What a name has led to before a change.
-pub struct Before {
+pub(crate) struct Before {
     pub dir: u64,
     pub name: Bytes,
     pub file: Former,
 }
 
-pub enum Former {
+pub(crate) enum Former {
     Absent,
     /// The file that has this other name now.
     MovedTo(EntryName),
@@ -38,7 +38,7 @@ pub enum Former {
 }
 
 #[derive(Default)]
-pub struct Scene {
+pub(crate) struct Scene {
     before: Vec<Before>,
     /// The positions in `before` that Linux has not looked up yet.
     unseen: Vec<usize>,
@@ -46,11 +46,11 @@ pub struct Scene {
 }
 
 impl Scene {
-    pub fn new(before: Vec<Before>) -> Scene {
+    pub(super) fn new(before: Vec<Before>) -> Scene {
         Scene { unseen: (0..before.len()).collect(), before, has_renamed: false }
     }
 
-    pub fn answer(&mut self, handler: &FuseHandler, header: &Header, operation: Operation<'_>) -> Result<Reply> {
+    pub(super) fn answer(&mut self, handler: &FuseHandler, header: &Header, operation: Operation<'_>) -> Result<Reply> {
         use Operation::*;
         let file = handler.view.node(header.node);
         let scratch_dir = placeholder(header, SCRATCH_DIR, FileKind::Directory);

@@ -17,7 +17,7 @@ const SCRATCH_NAME: &str = "file";
 
 /// Changes, with those of one name or file summed up.
 #[derive(Default)]
-pub struct Changes {
+pub(crate) struct Changes {
     edits: HashMap<EntryName, Edit>,
     /// The keys of `edits`, oldest first.
     order: VecDeque<EntryName>,
@@ -25,16 +25,16 @@ pub struct Changes {
 }
 
 impl Changes {
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.edits.is_empty() && self.files.is_empty()
     }
 
-    pub fn add_files(&mut self, files: &[FileId]) {
+    pub(super) fn add_files(&mut self, files: &[FileId]) {
         let room = MAX_PENDING.saturating_sub(self.files.len());
         self.files.extend(files.iter().take(room));
     }
 
-    pub fn add_edit(&mut self, edit: Edit) {
+    pub(super) fn add_edit(&mut self, edit: Edit) {
         if let Some(sum) = self.edits.get_mut(&edit.entry) {
             sum.kind = sum.kind.max(edit.kind);
             sum.previous = sum.previous.or(edit.previous);
@@ -47,14 +47,14 @@ impl Changes {
 }
 
 /// A call, and the state that it must find.
-pub struct Step {
+pub(crate) struct Step {
     pub call: Call,
     pub before: Vec<Before>,
 }
 
 /// The changes that are being replayed. Each is compared with the files only just before its calls.
 #[derive(Default)]
-pub struct Batch {
+pub(crate) struct Batch {
     edits: HashMap<EntryName, Edit>,
     order: VecDeque<EntryName>,
     /// The names that are gone. They come last, since they may turn out to be the old names of renames.
@@ -69,14 +69,14 @@ pub struct Batch {
 }
 
 impl Batch {
-    pub fn new(changes: Changes) -> Batch {
+    pub(super) fn new(changes: Changes) -> Batch {
         let Changes { edits, order, files } = changes;
         let old_names = edits.values().filter_map(|edit| Some((edit.previous?, edit.entry.clone()))).collect();
         Batch { edits, order, old_names, files: files.into_iter().collect(), ..Batch::default() }
     }
 
     /// `has_renamed` tells that the last call was a rename, and has succeeded.
-    pub fn next_step(&mut self, handler: &FuseHandler, names: &ViewNames, has_renamed: bool) -> Option<Step> {
+    pub(super) fn next_step(&mut self, handler: &FuseHandler, names: &ViewNames, has_renamed: bool) -> Option<Step> {
         if has_renamed && let Some(source) = &self.renaming {
             self.edits.remove(source);
         }

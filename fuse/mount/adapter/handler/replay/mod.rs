@@ -41,17 +41,17 @@ pub(super) struct Replay {
 
 impl Replay {
     /// The id of the thread in its sandbox, once it has asked for changes.
-    pub fn thread(&self) -> Option<u32> {
+    pub(super) fn thread(&self) -> Option<u32> {
         self.thread.get().copied()
     }
 
     /// Sets the id of the thread. Only the first call counts.
-    pub fn set_thread(&self, thread: u32) {
+    pub(super) fn set_thread(&self, thread: u32) {
         let _ = self.thread.set(thread);
     }
 
     /// Takes the lookups of a FORGET, and returns those that the file system has counted.
-    pub fn forget(&self, node: u64, lookups: u64) -> u64 {
+    pub(super) fn forget(&self, node: u64, lookups: u64) -> u64 {
         if self.thread.get().is_none() {
             return lookups;
         }
@@ -64,7 +64,7 @@ impl Replay {
     }
 
     /// Records that somebody else has changed these files or directories. It does not block.
-    pub fn record_files(&self, files: &[FileId]) {
+    pub(super) fn record_files(&self, files: &[FileId]) {
         if self.thread.get().is_some() {
             self.pending.lock().add_files(files);
         }

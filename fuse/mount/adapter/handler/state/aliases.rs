@@ -7,33 +7,33 @@ use nexus_fuse_transport::Header;
 use nexus_fuse_transport::abi::ROOT_ID;
 use nexus_kernel::FileId;
 
-pub struct Aliases {
+pub(crate) struct Aliases {
     /// Unguessable, so that only the daemon's own helper can use it.
     prefix: String,
 }
 
 impl Aliases {
-    pub fn random() -> Aliases {
+    pub(crate) fn random() -> Aliases {
         let random = || RandomState::new().hash_one(());
         Aliases { prefix: format!(".nexus-{:016x}{:016x}-", random(), random()) }
     }
 
     /// The aliases that an earlier handler of the connection has given out.
-    pub fn with_prefix(prefix: &str) -> Aliases {
+    pub(crate) fn with_prefix(prefix: &str) -> Aliases {
         Aliases { prefix: prefix.to_owned() }
     }
 
-    pub fn prefix(&self) -> &str {
+    pub(crate) fn prefix(&self) -> &str {
         &self.prefix
     }
 
     /// The alias of a file, as a path from the mount's root.
-    pub fn path_of(&self, file: FileId) -> PathBuf {
+    pub(crate) fn path_of(&self, file: FileId) -> PathBuf {
         PathBuf::from(format!("{}{file}", self.prefix))
     }
 
     /// The file that a LOOKUP asks for, if its name is an alias and its caller is the daemon's user.
-    pub fn resolve(&self, header: &Header, name: &[u8]) -> Option<FileId> {
+    pub(crate) fn resolve(&self, header: &Header, name: &[u8]) -> Option<FileId> {
         let id = name.strip_prefix(self.prefix.as_bytes()).filter(|_| header.node == ROOT_ID)?;
         let file = FileId(std::str::from_utf8(id).ok()?.parse().ok()?);
         (header.uid == rustix::process::geteuid().as_raw()).then_some(file)

@@ -22,7 +22,7 @@ const QUIET_TIME: Duration = Duration::from_millis(100);
 /// How often Linux's count of unanswered requests is read during the pause.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-pub struct DirtyPages {
+pub(crate) struct DirtyPages {
     writeback: Writeback,
     /// Counts the WRITE requests that come from the page cache, and not from a program's call.
     writes_begun: AtomicU64,
@@ -32,7 +32,7 @@ pub struct DirtyPages {
 }
 
 impl DirtyPages {
-    pub fn new(has_writeback_cache: bool) -> DirtyPages {
+    pub(crate) fn new(has_writeback_cache: bool) -> DirtyPages {
         DirtyPages {
             writeback: Writeback::default(),
             writes_begun: AtomicU64::new(0),
@@ -41,67 +41,67 @@ impl DirtyPages {
         }
     }
 
-    pub fn connect(&self, notifier: Notifier) {
+    pub(crate) fn connect(&self, notifier: Notifier) {
         self.writeback.connect(notifier);
     }
 
     /// Sets how the process that sends the notifications is started.
-    pub fn use_helper(&self, start: impl Fn() -> Option<Arc<dyn WritebackSender>> + Send + Sync + 'static) {
+    pub(crate) fn use_helper(&self, start: impl Fn() -> Option<Arc<dyn WritebackSender>> + Send + Sync + 'static) {
         self.writeback.use_helper(Box::new(start));
     }
 
     /// Who sends the notifications that make Linux write pages back.
-    pub fn sender(&self) -> Option<Arc<dyn WritebackSender>> {
+    pub(crate) fn sender(&self) -> Option<Arc<dyn WritebackSender>> {
         self.writeback.sender()
     }
 
     /// Whether a thread waits inside Linux for a write-back.
-    pub fn is_writing_back(&self) -> bool {
+    pub(crate) fn is_writing_back(&self) -> bool {
         self.writeback.is_in_flight()
     }
 
     /// Has Linux write a range back, and returns whether that has finished in time.
-    pub fn write_back(&self, node: u64, range: Range<u64>) -> bool {
+    pub(crate) fn write_back(&self, node: u64, range: Range<u64>) -> bool {
         self.writeback.force(node, range)
     }
 
     /// Drops the pages of a write that was refused.
-    pub fn drop_refused(&self, node: u64, range: Range<u64>) {
+    pub(crate) fn drop_refused(&self, node: u64, range: Range<u64>) {
         self.writeback.drop_refused(node, range);
     }
 
     /// Starts dropping the pages of an append that went to another offset.
-    pub fn drop_misplaced(&self, node: u64, range: Range<u64>) {
+    pub(crate) fn drop_misplaced(&self, node: u64, range: Range<u64>) {
         self.writeback.start(node, range);
     }
 
     /// Records a handle that is open for writing. Only the writeback cache needs to know.
-    pub fn add_writer(&self, handle: Handle, node: impl FnOnce() -> u64) {
+    pub(crate) fn add_writer(&self, handle: Handle, node: impl FnOnce() -> u64) {
         if let Some(cache) = &self.cache {
             cache.add_writer(handle, node());
         }
     }
 
-    pub fn release(&self, handle: Handle) {
+    pub(crate) fn release(&self, handle: Handle) {
         if let Some(cache) = &self.cache {
             cache.release(handle);
         }
     }
 
     /// Waits briefly until no handle writes to a file through the writeback cache. Returns whether none does.
-    pub fn await_no_cached_writers(&self, node: u64) -> bool {
+    pub(crate) fn await_no_cached_writers(&self, node: u64) -> bool {
         self.cache.as_ref().is_none_or(|cache| cache.await_no_writers(node))
     }
 
     /// Marks a WRITE that comes from the page cache, until the result is dropped.
-    pub fn begin_page_write(&self) -> Call<'_> {
+    pub(crate) fn begin_page_write(&self) -> Call<'_> {
         let call = self.writes_in_flight.begin();
         self.writes_begun.fetch_add(1, Ordering::SeqCst);
         call
     }
 
     /// Has Linux write all pages back with syncfs(2). Returns `false` if that cannot start, or does not end in time.
-    pub fn sync(&self, sender: &dyn WritebackSender) -> bool {
+    pub(crate) fn sync(&self, sender: &dyn WritebackSender) -> bool {
         let begun = self.writes_begun.load(Ordering::SeqCst);
         sender.start_sync() && self.await_page_writes(sender, begun)
     }

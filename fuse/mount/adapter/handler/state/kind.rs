@@ -7,7 +7,7 @@ use nexus_kernel::{FileSystem, NexusFs};
 
 use crate::adapter::{Coherence, HandlerOptions, View};
 
-pub struct ConnectionKind {
+pub(crate) struct ConnectionKind {
     is_plain: bool,
     skips_open: bool,
     is_bucket: bool,
@@ -16,7 +16,12 @@ pub struct ConnectionKind {
 }
 
 impl ConnectionKind {
-    pub fn new(fs: &dyn FileSystem, volume: Option<&NexusFs>, view: &View, options: &HandlerOptions) -> ConnectionKind {
+    pub(crate) fn new(
+        fs: &dyn FileSystem,
+        volume: Option<&NexusFs>,
+        view: &View,
+        options: &HandlerOptions,
+    ) -> ConnectionKind {
         let is_plain = view.coherence == Coherence::Sole;
         let is_tracked = fs.cache().inode_number(view.root).is_some();
         let is_bucket = matches!(fs.cache().policy(view.root), CachePolicy::Expires { .. })
@@ -32,37 +37,37 @@ impl ConnectionKind {
     }
 
     /// For a connection that is taken over. Linux remembers whether OPEN was refused, whatever the options are by now.
-    pub fn with_skips_open(self, skips_open: bool) -> ConnectionKind {
+    pub(crate) fn with_skips_open(self, skips_open: bool) -> ConnectionKind {
         ConnectionKind { skips_open, ..self }
     }
 
     /// Whether this is the fast kind of connection, which serves local files only and leaves locks to Linux.
-    pub fn is_plain(&self) -> bool {
+    pub(crate) fn is_plain(&self) -> bool {
         self.is_plain
     }
 
     /// Whether Linux opens files without asking, and keeps their pages. A file is then in use until its FORGET.
-    pub fn skips_open(&self) -> bool {
+    pub(crate) fn skips_open(&self) -> bool {
         self.skips_open
     }
 
     /// Whether the connection serves an attached bucket alone.
-    pub fn is_bucket(&self) -> bool {
+    pub(crate) fn is_bucket(&self) -> bool {
         self.is_bucket
     }
 
     /// Whether the connection serves a tracked directory of the host.
-    pub fn is_tracked(&self) -> bool {
+    pub(crate) fn is_tracked(&self) -> bool {
         self.is_tracked
     }
 
     /// Whether the connection can serve replicated zones, whose killed callers get an early reply.
-    pub fn answers_early(&self) -> bool {
+    pub(crate) fn answers_early(&self) -> bool {
         self.answers_early
     }
 
     /// The capabilities to ask Linux for. `FuseHandler::settings` says why some are left out.
-    pub fn settings(&self, options: &HandlerOptions) -> Settings {
+    pub(crate) fn settings(&self, options: &HandlerOptions) -> Settings {
         let mut wanted = init::ASYNC_READ | init::PARALLEL_DIROPS | init::DO_READDIRPLUS | init::READDIRPLUS_AUTO;
         if !self.is_plain {
             wanted |= init::AUTO_INVAL_DATA | init::POSIX_LOCKS | init::FLOCK_LOCKS | init::DIRECT_IO_ALLOW_MMAP;

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::adapter::coherence::Pages;
 
 #[derive(Default)]
-pub struct OpenFiles {
+pub(crate) struct OpenFiles {
     handles: HandleTable,
     /// If both are locked, this comes before `handles`.
     pages: Mutex<Pages>,
@@ -19,7 +19,7 @@ pub struct OpenFiles {
 
 impl OpenFiles {
     /// Records an open file. If the connection has ended, no RELEASE will come, so it is released at once.
-    pub fn add_file(&self, fs: &dyn FileSystem, file: FileId, handle: Handle, flags: OpenFlags) -> Result<()> {
+    pub(crate) fn add_file(&self, fs: &dyn FileSystem, file: FileId, handle: Handle, flags: OpenFlags) -> Result<()> {
         if !self.handles.insert(handle, OpenFile { file, flags, is_dir: false }) {
             fs.release(&RequestContext::ROOT, file, handle)?;
         }
@@ -27,7 +27,13 @@ impl OpenFiles {
     }
 
     /// Records an open directory. If the connection has ended, it is released at once.
-    pub fn add_directory(&self, fs: &dyn FileSystem, ctx: &RequestContext, dir: FileId, handle: Handle) -> Result<()> {
+    pub(crate) fn add_directory(
+        &self,
+        fs: &dyn FileSystem,
+        ctx: &RequestContext,
+        dir: FileId,
+        handle: Handle,
+    ) -> Result<()> {
         if !self.handles.insert(handle, OpenFile { file: dir, flags: OpenFlags::READ, is_dir: true }) {
             fs.releasedir(ctx, dir, handle)?;
         }
@@ -36,12 +42,12 @@ impl OpenFiles {
 
     /// Records a directory that was opened under an earlier daemon. Listings go by cookie, so the volume keeps nothing
     /// for its handle.
-    pub fn restore_directory(&self, dir: FileId, handle: Handle, flags: OpenFlags) {
+    pub(crate) fn restore_directory(&self, dir: FileId, handle: Handle, flags: OpenFlags) {
         let _ = self.handles.insert(handle, OpenFile { file: dir, flags, is_dir: true });
     }
 
     /// Closes a handle, if it is open.
-    pub fn release(&self, fs: &dyn FileSystem, ctx: &RequestContext, handle: Handle) -> Result<()> {
+    pub(crate) fn release(&self, fs: &dyn FileSystem, ctx: &RequestContext, handle: Handle) -> Result<()> {
         match self.handles.remove(handle) {
             Some(OpenFile { file, is_dir: true, .. }) => fs.releasedir(ctx, file, handle),
             Some(OpenFile { file, .. }) => fs.release(ctx, file, handle),
@@ -50,43 +56,43 @@ impl OpenFiles {
     }
 
     /// Closes all handles, at the end of the connection.
-    pub fn close_all(&self, fs: &dyn FileSystem) {
+    pub(crate) fn close_all(&self, fs: &dyn FileSystem) {
         self.handles.close_all(fs);
     }
 
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.handles.is_closed()
     }
 
-    pub fn get(&self, handle: Handle) -> Option<OpenFile> {
+    pub(crate) fn get(&self, handle: Handle) -> Option<OpenFile> {
         self.handles.get(handle)
     }
 
-    pub fn all(&self) -> Vec<(Handle, OpenFile)> {
+    pub(crate) fn all(&self) -> Vec<(Handle, OpenFile)> {
         self.handles.all()
     }
 
-    pub fn is_open(&self, file: FileId) -> bool {
+    pub(crate) fn is_open(&self, file: FileId) -> bool {
         self.handles.is_open(file)
     }
 
-    pub fn is_open_for_writing(&self, file: FileId) -> bool {
+    pub(crate) fn is_open_for_writing(&self, file: FileId) -> bool {
         self.handles.is_open_for_writing(file)
     }
 
-    pub fn has_any_in(&self, zone: ZoneIndex) -> bool {
+    pub(crate) fn has_any_in(&self, zone: ZoneIndex) -> bool {
         self.handles.has_any_in(zone)
     }
 
     /// The files of a zone that are open for writing.
-    pub fn written_in(&self, zone: ZoneIndex) -> Vec<FileId> {
+    pub(crate) fn written_in(&self, zone: ZoneIndex) -> Vec<FileId> {
         let all = self.handles.all().into_iter().map(|(_, open)| open);
         all.filter(|open| open.flags.write && open.file.zone() == zone).map(|open| open.file).collect()
     }
 
     /// Records the open of a file, and returns whether Linux may keep its pages. `version` is that of its content, or
     /// `None` if the pages must go anyway.
-    pub fn keeps_pages(&self, file: FileId, node: u64, handle: Handle, version: Option<u64>) -> bool {
+    pub(crate) fn keeps_pages(&self, file: FileId, node: u64, handle: Handle, version: Option<u64>) -> bool {
         let mut pages = self.pages.lock();
         // A writer's pages can hold data that the file system never accepts.
         if let Some(version) = version
@@ -99,27 +105,27 @@ impl OpenFiles {
     }
 
     /// Records the open of a directory, and returns whether Linux may keep its listing.
-    pub fn keeps_listing(&self, node: u64, handle: Handle, version: u64) -> bool {
+    pub(crate) fn keeps_listing(&self, node: u64, handle: Handle, version: u64) -> bool {
         self.pages.lock().opened(node, handle.0, version)
     }
 
     /// Records a read, which shows that Linux has dropped the pages that the handle's open has told it to.
-    pub fn note_read(&self, node: u64, handle: Handle) {
+    pub(crate) fn note_read(&self, node: u64, handle: Handle) {
         self.pages.lock().read(node, handle.0);
     }
 
     /// Has the next open of a node drop its pages.
-    pub fn distrust_pages(&self, node: u64) {
+    pub(crate) fn distrust_pages(&self, node: u64) {
         self.pages.lock().forget(node);
     }
 
     /// Records that a handle whose close sends no FLUSH has taken an fcntl(2) lock.
-    pub fn note_reader_lock(&self) {
+    pub(crate) fn note_reader_lock(&self) {
         self.readers_lock.store(true, Ordering::SeqCst);
     }
 
     /// Whether handles that only read need a FLUSH too, to release their locks.
-    pub fn must_readers_flush(&self) -> bool {
+    pub(crate) fn must_readers_flush(&self) -> bool {
         self.readers_lock.load(Ordering::SeqCst)
     }
 }

@@ -12,7 +12,7 @@ use nexus_fuse_transport::{Header, Operation};
 use crate::adapter::coherence::{NameLeases, StaleNames, StalePaths};
 
 #[derive(Default)]
-pub struct RemovedNames {
+pub(crate) struct RemovedNames {
     leases: NameLeases,
     names: StaleNames,
     paths: StalePaths,
@@ -20,18 +20,18 @@ pub struct RemovedNames {
 
 impl RemovedNames {
     /// Records that the nodes which `lost` lists have lost a name on another member.
-    pub fn note<I: Iterator<Item = u64>>(&self, lost: impl Fn() -> I) {
+    pub(crate) fn note<I: Iterator<Item = u64>>(&self, lost: impl Fn() -> I) {
         self.names.note(lost(), Instant::now());
         self.paths.note(lost(), Instant::now());
     }
 
     /// The nodes that have just lost a name, and when.
-    pub fn recent(&self, now: Instant) -> Vec<(u64, Instant)> {
+    pub(crate) fn recent(&self, now: Instant) -> Vec<(u64, Instant)> {
         self.names.recent(now)
     }
 
     /// Records that a request in a replicated zone fails with ESTALE.
-    pub fn refuse(&self, thread: u32, operation: &Operation<'_>) {
+    pub(crate) fn refuse(&self, thread: u32, operation: &Operation<'_>) {
         self.paths.refuse(thread, matches!(operation, Operation::Open { .. }), Instant::now());
         if matches!(operation, Operation::Open { .. } | Operation::Create { .. } | Operation::Lookup { .. }) {
             self.begin_retry(thread);
@@ -39,42 +39,42 @@ impl RemovedNames {
     }
 
     /// Records that Linux is going to resolve a thread's path again.
-    pub fn begin_retry(&self, thread: u32) {
+    pub(crate) fn begin_retry(&self, thread: u32) {
         self.names.begin_retry(thread, Instant::now());
     }
 
-    pub fn is_retrying(&self, thread: u32) -> bool {
+    pub(crate) fn is_retrying(&self, thread: u32) -> bool {
         self.names.is_retrying(thread)
     }
 
-    pub fn end_retry(&self, thread: u32) {
+    pub(crate) fn end_retry(&self, thread: u32) {
         self.names.end_retry(thread);
     }
 
     /// Whether a LOOKUP belongs to a retry, and must see all changes of other members.
-    pub fn must_catch_up(&self, header: &Header) -> bool {
+    pub(crate) fn must_catch_up(&self, header: &Header) -> bool {
         self.names.has_missed(header.pid, header.node)
     }
 
     /// Records the result of a LOOKUP: whether a path can continue through the file, or `None` if there is no file.
-    pub fn looked_up(&self, header: &Header, leads_on: Option<bool>) {
+    pub(crate) fn looked_up(&self, header: &Header, leads_on: Option<bool>) {
         self.names.looked_up(header.pid, header.node, leads_on);
     }
 
     /// Records that Linux has learned the current name of a directory.
-    pub fn confirm_directory(&self, node: u64) {
+    pub(crate) fn confirm_directory(&self, node: u64) {
         self.paths.confirm(node);
     }
 
     /// Whether an OPEN may have reached its file by a removed name.
-    pub fn must_retry_open(&self, header: &Header, leads_on: impl Fn(u64) -> bool) -> bool {
+    pub(crate) fn must_retry_open(&self, header: &Header, leads_on: impl Fn(u64) -> bool) -> bool {
         // Both checks update the record of the thread, so neither may be skipped.
         let has_stale_path = self.must_retry(header.pid, true, None, leads_on) && !self.names.is_retrying(header.pid);
         self.names.must_retry_open(header.node, header.pid, Instant::now()) || has_stale_path
     }
 
     /// Whether a call other than an open must resolve its path again. `last` is the file that the path ends in, if any.
-    pub fn must_retry_path(&self, thread: u32, last: Option<u64>, leads_on: impl Fn(u64) -> bool) -> bool {
+    pub(crate) fn must_retry_path(&self, thread: u32, last: Option<u64>, leads_on: impl Fn(u64) -> bool) -> bool {
         self.names.end_retry(thread);
         self.must_retry(thread, false, last, leads_on)
     }
@@ -88,7 +88,7 @@ impl RemovedNames {
     }
 
     /// Whether a thread that has not been refused yet may have reached one of `ancestors` by a removed name.
-    pub fn is_in_stale_tree(
+    pub(crate) fn is_in_stale_tree(
         &self,
         thread: u32,
         mut ancestors: impl Iterator<Item = u64>,
@@ -101,17 +101,17 @@ impl RemovedNames {
     }
 
     /// Records that `name` in `dir` leads to `node`. Returns for how much of `ttl` Linux may cache that.
-    pub fn grant_lease(&self, dir: u64, name: &[u8], node: u64, ttl: Duration) -> Duration {
+    pub(crate) fn grant_lease(&self, dir: u64, name: &[u8], node: u64, ttl: Duration) -> Duration {
         self.leases.grant(dir, name, node, ttl)
     }
 
     /// Records an open, from which Linux may count the lifetime of the file's name.
-    pub fn opened(&self, node: u64) {
+    pub(crate) fn opened(&self, node: u64) {
         self.leases.opened(node);
     }
 
     /// Returns when Linux stops using the name that `node` lost at `lost`, and has that name not cached again.
-    pub fn recall_lease(&self, node: u64, lost: Instant) -> Instant {
+    pub(crate) fn recall_lease(&self, node: u64, lost: Instant) -> Instant {
         self.leases.recall(node, lost)
     }
 }

@@ -12,7 +12,7 @@ use crate::adapter::handler::sink::ZoneSink;
 use crate::adapter::patch::Progress;
 
 #[derive(Default)]
-pub struct Sinks {
+pub(crate) struct Sinks {
     /// One for each zone that Linux has seen through this connection.
     registered: RwLock<Vec<Arc<ZoneSink>>>,
     has_other_mounts: AtomicBool,
@@ -24,7 +24,7 @@ pub struct Sinks {
 
 impl Sinks {
     /// Returns the sink of a zone. `register` makes it on first use, under a lock, so that no zone gets two.
-    pub fn get_or_register(&self, zone: ZoneIndex, register: impl FnOnce() -> Arc<ZoneSink>) -> Arc<ZoneSink> {
+    pub(crate) fn get_or_register(&self, zone: ZoneIndex, register: impl FnOnce() -> Arc<ZoneSink>) -> Arc<ZoneSink> {
         let find = |sinks: &[Arc<ZoneSink>]| sinks.iter().find(|sink| sink.zone == zone).cloned();
         if let Some(sink) = find(&self.registered.read()) {
             return sink;
@@ -38,38 +38,38 @@ impl Sinks {
         sink
     }
 
-    pub fn has(&self, zone: ZoneIndex) -> bool {
+    pub(crate) fn has(&self, zone: ZoneIndex) -> bool {
         self.registered.read().iter().any(|sink| sink.zone == zone)
     }
 
-    pub fn zones(&self) -> Vec<ZoneIndex> {
+    pub(crate) fn zones(&self) -> Vec<ZoneIndex> {
         self.registered.read().iter().map(|sink| sink.zone).collect()
     }
 
     /// Whether another mount can change the local files.
-    pub fn has_other_mounts(&self) -> bool {
+    pub(crate) fn has_other_mounts(&self) -> bool {
         self.has_other_mounts.load(Ordering::SeqCst)
     }
 
-    pub fn set_has_other_mounts(&self, has_other_mounts: bool) {
+    pub(crate) fn set_has_other_mounts(&self, has_other_mounts: bool) {
         self.has_other_mounts.store(has_other_mounts, Ordering::SeqCst);
     }
 
     /// Marks a request whose reply can hand Linux an inode of a replicated zone, until the result is dropped.
-    pub fn begin_inode_reply(&self) -> Call<'_> {
+    pub(crate) fn begin_inode_reply(&self) -> Call<'_> {
         self.in_flight.begin()
     }
 
     /// Waits for the requests of [`Sinks::begin_inode_reply`] that have begun by now. Returns `false` on a timeout.
-    pub fn await_inode_replies(&self, until: Instant) -> bool {
+    pub(crate) fn await_inode_replies(&self, until: Instant) -> bool {
         self.in_flight.await_earlier(until)
     }
 
-    pub fn set_dropping_pages(&self, progress: Progress) {
+    pub(crate) fn set_dropping_pages(&self, progress: Progress) {
         *self.dropping_pages.lock() = Some(progress);
     }
 
-    pub fn take_dropping_pages(&self) -> Option<Progress> {
+    pub(crate) fn take_dropping_pages(&self) -> Option<Progress> {
         self.dropping_pages.lock().take()
     }
 }

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::adapter::coherence::{CachedName, DirectoryLeases, NameCache};
 use crate::adapter::handler::cached_listings::CachedListings;
 
-pub struct ViewCache {
+pub(crate) struct ViewCache {
     /// Present in a view.
     leases: Option<DirectoryLeases>,
     /// Set if names are cached.
@@ -41,7 +41,7 @@ struct Caching {
 }
 
 impl ViewCache {
-    pub fn new(is_view: bool) -> ViewCache {
+    pub(crate) fn new(is_view: bool) -> ViewCache {
         ViewCache {
             leases: is_view.then(DirectoryLeases::default),
             caching: OnceLock::new(),
@@ -51,27 +51,27 @@ impl ViewCache {
     }
 
     /// Starts caching names. Nothing is cached until [`ViewCache::follow_rights`] has confirmed the rights.
-    pub fn start(&self, rights: Option<ViewRights>) {
+    pub(crate) fn start(&self, rights: Option<ViewRights>) {
         let _ = self.caching.set(Caching { rights, ..Caching::default() });
     }
 
-    pub fn caches_names(&self) -> bool {
+    pub(crate) fn caches_names(&self) -> bool {
         self.caching.get().is_some()
     }
 
     /// The absent names that Linux has cached, and the queue of invalidations.
-    pub fn names(&self) -> &Arc<NameCache> {
+    pub(crate) fn names(&self) -> &Arc<NameCache> {
         &self.names
     }
 
     /// The rights of a view that caches names.
-    pub fn rights(&self) -> Option<&ViewRights> {
+    pub(crate) fn rights(&self) -> Option<&ViewRights> {
         self.caching.get()?.rights.as_ref()
     }
 
     /// Whether Linux may keep what it knows of a file until that is invalidated. `may_be_unreadable` says that the file
     /// may be shown without the right to read it.
-    pub fn may_cache(&self, file: FileId, may_be_unreadable: bool) -> bool {
+    pub(crate) fn may_cache(&self, file: FileId, may_be_unreadable: bool) -> bool {
         self.caching.get().is_some_and(|caching| {
             caching.is_confirmed.load(Ordering::SeqCst)
                 && caching.rights.as_ref().is_none_or(|rights| !may_be_unreadable || rights.may_read(file))
@@ -80,7 +80,7 @@ impl ViewCache {
 
     /// If rights may have changed, outdates all listings and calls `invalidate`. That runs under a lock, so that no
     /// other caller returns before it is done.
-    pub fn follow_rights(&self, invalidate: impl FnOnce()) {
+    pub(crate) fn follow_rights(&self, invalidate: impl FnOnce()) {
         let Some(caching) = self.caching.get() else { return };
         let mut version = caching.version.lock();
         let current = caching.rights.as_ref().map_or(Some(0), ViewRights::version);
@@ -97,7 +97,7 @@ impl ViewCache {
     }
 
     /// Reports that a directory has moved, or a name in a replicated zone has gone. It does not block.
-    pub fn note_move(&self, may_hide_names: bool) {
+    pub(crate) fn note_move(&self, may_hide_names: bool) {
         if let Some(caching) = self.caching.get().filter(|caching| caching.rights.is_some()) {
             caching.has_moved.store(true, Ordering::SeqCst);
             caching.must_sweep.fetch_or(may_hide_names, Ordering::SeqCst);
@@ -105,34 +105,34 @@ impl ViewCache {
     }
 
     /// Whether names may have become hidden since the last call.
-    pub fn take_sweep(&self) -> bool {
+    pub(crate) fn take_sweep(&self) -> bool {
         self.caching.get().is_some_and(|caching| caching.must_sweep.swap(false, Ordering::SeqCst))
     }
 
     /// Has Linux open directories without asking, if names are cached. Otherwise no listing could be invalidated.
-    pub fn cache_listings(&self, listings: CachedListings) {
+    pub(crate) fn cache_listings(&self, listings: CachedListings) {
         if self.caches_names() {
             let _ = self.listings.set(listings);
         }
     }
 
     /// Present if Linux opens directories without asking.
-    pub fn listings(&self) -> Option<&CachedListings> {
+    pub(crate) fn listings(&self) -> Option<&CachedListings> {
         self.listings.get()
     }
 
     /// Returns the invalidation for the listing of a directory, if Linux may have that without having opened it.
-    pub fn take_listing(&self, node: u64) -> Option<CachedName> {
+    pub(crate) fn take_listing(&self, node: u64) -> Option<CachedName> {
         self.listings.get()?.take(node)
     }
 
     /// A number that changes whenever somebody else may have changed a listing. `None` unless names are cached.
-    pub fn listings_version(&self) -> Option<u64> {
+    pub(crate) fn listings_version(&self) -> Option<u64> {
         self.caching.get().map(|caching| caching.listings_version.load(Ordering::SeqCst))
     }
 
     /// Records that any listing may have changed.
-    pub fn outdate_listings(&self) {
+    pub(crate) fn outdate_listings(&self) {
         let Some(caching) = self.caching.get() else { return };
         caching.listings_version.fetch_add(1, Ordering::SeqCst);
         if let Some(listings) = self.listings.get() {
@@ -140,24 +140,24 @@ impl ViewCache {
         }
     }
 
-    pub fn has_leases(&self) -> bool {
+    pub(crate) fn has_leases(&self) -> bool {
         self.leases.is_some()
     }
 
     /// Records a lease on a directory of a view, and returns its lifetime.
-    pub fn grant_lease(&self, node: u64) -> Option<Duration> {
+    pub(crate) fn grant_lease(&self, node: u64) -> Option<Duration> {
         self.leases.as_ref().map(|leases| leases.grant(node))
     }
 
     /// Waits until the current lease on a directory has run out.
-    pub fn await_lease(&self, node: u64) {
+    pub(crate) fn await_lease(&self, node: u64) {
         if let Some(leases) = &self.leases {
             leases.wait(Some(node));
         }
     }
 
     /// Waits until all current leases have run out.
-    pub fn await_leases(&self) {
+    pub(crate) fn await_leases(&self) {
         if let Some(leases) = &self.leases {
             leases.wait(None);
         }

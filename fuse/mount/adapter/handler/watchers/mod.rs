@@ -100,7 +100,7 @@ fn add_bounded<T: Eq + std::hash::Hash>(set: &mut HashSet<T>, items: impl IntoIt
 pub(crate) struct HeldEvents(Arc<FuseHandler>);
 
 impl HeldEvents {
-    pub fn new(handler: &Arc<FuseHandler>) -> HeldEvents {
+    pub(crate) fn new(handler: &Arc<FuseHandler>) -> HeldEvents {
         handler.watchers.get().inspect(|watchers| watchers.pending.lock().patches += 1);
         HeldEvents(handler.clone())
     }

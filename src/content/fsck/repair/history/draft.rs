@@ -22,12 +22,12 @@ pub(in crate::fsck::repair) struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    pub fn new(base: &'a dyn MetaRead) -> Draft<'a> {
+    pub(super) fn new(base: &'a dyn MetaRead) -> Draft<'a> {
         Draft { base, writes: BTreeMap::new() }
     }
 
     /// Sets or deletes a record of the zone or of a branch.
-    pub fn set(&mut self, branch: Option<BranchId>, (table, key, value): Write) {
+    pub(super) fn set(&mut self, branch: Option<BranchId>, (table, key, value): Write) {
         match branch {
             None => self.writes.insert((table, key), value),
             Some(id) => {
@@ -82,7 +82,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the writes that change something.
-    pub fn into_writes(self) -> Result<Vec<Write>> {
+    pub(super) fn into_writes(self) -> Result<Vec<Write>> {
         let mut found = Vec::new();
         for ((table, key), value) in self.writes {
             if self.base.get(table, &key)? != value {

@@ -28,7 +28,7 @@ use super::prefix::{ALIAS, percent_encode};
 const MAX_BODY_BYTES: usize = 256 << 10;
 const COPY_SOURCES: [&str; 3] = ["x-amz-copy-source", "x-goog-copy-source", "x-ms-copy-source"];
 /// The start of every header name that configures encryption at S3.
-pub const ENCRYPTION: &str = "x-amz-server-side-encryption";
+pub(super) const ENCRYPTION: &str = "x-amz-server-side-encryption";
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -38,7 +38,7 @@ tokio::task_local! {
 
 /// Changes to the requests for one key.
 #[derive(Default)]
-pub struct Amendment {
+pub(crate) struct Amendment {
     /// Replaces the method.
     pub method: Option<Method>,
     /// Appends a slash to the key, which names a directory marker.
@@ -53,7 +53,7 @@ pub struct Amendment {
 
 /// A successful reply.
 #[derive(Default)]
-pub struct Reply {
+pub(crate) struct Reply {
     /// All of its headers.
     pub headers: HeaderMap,
     /// Its body, if the amendment asked for it.
@@ -62,7 +62,7 @@ pub struct Reply {
 
 /// Signs a request again after it was changed.
 #[derive(Clone)]
-pub enum Signer {
+pub(crate) enum Signer {
     /// With these credentials, for this region.
     S3(AwsCredentialProvider, String),
     /// With these credentials, if they are a shared key.
@@ -73,7 +73,7 @@ pub enum Signer {
 
 /// Wraps a connector so that its clients apply amendments.
 #[derive(Debug)]
-pub struct Amending<T>(pub T);
+pub(crate) struct Amending<T>(pub T);
 
 struct Call {
     key: Key,
@@ -125,7 +125,7 @@ impl Inner {
 
 impl Amendment {
     /// One that only adds headers.
-    pub fn with_headers(headers: impl IntoIterator<Item = (String, String)>) -> Result<Amendment> {
+    pub(super) fn with_headers(headers: impl IntoIterator<Item = (String, String)>) -> Result<Amendment> {
         // As bytes, since a stored value may be UTF-8, and only ASCII is accepted as a string.
         let parse =
             |(name, value): (String, String)| Some((name.try_into().ok()?, value.into_bytes().try_into().ok()?));
@@ -136,7 +136,7 @@ impl Amendment {
 
 impl Reply {
     /// The value of a header.
-    pub fn header(&self, name: &str) -> Option<String> {
+    pub(super) fn header(&self, name: &str) -> Option<String> {
         self.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
     }
 }
@@ -225,7 +225,7 @@ impl Call {
 
 impl Signer {
     /// Replaces the signature of a request, if it has one.
-    pub async fn sign(&self, request: &mut HttpRequest) -> std::result::Result<(), Failure> {
+    pub(crate) async fn sign(&self, request: &mut HttpRequest) -> std::result::Result<(), Failure> {
         let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let Some(authorization) = header("authorization") else { return Ok(()) };
         match self {

@@ -43,7 +43,7 @@ pub struct Page {
 }
 
 /// An ETag in quotes, as headers have it. Azure's listings leave them out.
-pub fn quoted(etag: Option<String>) -> Option<String> {
+pub(super) fn quoted(etag: Option<String>) -> Option<String> {
     etag.map(|etag| if etag.ends_with('"') { etag } else { format!("\"{etag}\"") })
 }
 

@@ -10,7 +10,7 @@ use super::super::url::StoreUrl;
 const MAX_KEY_BYTES: usize = 1024;
 
 /// Stands in for a prefix that the client library cannot represent, such as `a//b`, until a request is sent.
-pub const ALIAS: &str = "NexusAliasOfTheAttachedPrefix";
+pub(super) const ALIAS: &str = "NexusAliasOfTheAttachedPrefix";
 
 impl StoreUrl {
     /// Parses the URL of existing objects. As in the providers' own tools, the prefix is literal text: `%20` is three
@@ -44,12 +44,12 @@ impl StoreUrl {
 }
 
 /// Whether keys below `prefix` have to go through [`ALIAS`].
-pub fn needs_alias(prefix: &str) -> bool {
+pub(super) fn needs_alias(prefix: &str) -> bool {
     Key::parse(prefix).is_err()
 }
 
 /// Encodes a key for a URL's path, the way that signatures expect it.
-pub fn percent_encode(key: &str) -> String {
+pub(super) fn percent_encode(key: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
     utf8_percent_encode(key, ESCAPED).to_string()
 }

@@ -179,7 +179,7 @@ fn format_time(provider: Provider, (seconds, nanos): (i64, u32)) -> Option<Strin
 }
 
 /// The unescaped text of each element called `name`.
-pub fn elements<'a>(xml: &'a str, name: &str) -> impl Iterator<Item = String> + 'a {
+pub(super) fn elements<'a>(xml: &'a str, name: &str) -> impl Iterator<Item = String> + 'a {
     raw_elements(xml, name).map(|raw| quick_xml::escape::unescape(raw).map_or_else(|_| raw.to_owned(), Into::into))
 }
 
@@ -189,7 +189,7 @@ fn raw_elements<'a>(xml: &'a str, name: &str) -> std::vec::IntoIter<&'a str> {
 }
 
 /// The tags in a reply to GetObjectTagging or Get Blob Tags.
-pub fn parse_tags(xml: &str) -> Vec<(String, String)> {
+pub(super) fn parse_tags(xml: &str) -> Vec<(String, String)> {
     let tag = |tag| Some((elements(tag, "Key").next()?, elements(tag, "Value").next().unwrap_or_default()));
     raw_elements(xml, "TagSet").take(1).flat_map(|set| raw_elements(set, "Tag")).filter_map(tag).collect()
 }

@@ -10,7 +10,10 @@ use super::super::connect::CloudOptions;
 use super::{Environment, HttpSettings, http, text};
 
 /// A client builder with everything but the container and the HTTP client.
-pub fn azure(options: &CloudOptions, environment: &Environment) -> CodedResult<(MicrosoftAzureBuilder, HttpSettings)> {
+pub(crate) fn azure(
+    options: &CloudOptions,
+    environment: &Environment,
+) -> CodedResult<(MicrosoftAzureBuilder, HttpSettings)> {
     let mut inherited: Vec<(Key, &str)> = environment.settings("AZURE_");
     inherited.extend(environment.get("IDENTITY_ENDPOINT").map(|url| (Key::MsiEndpoint, url)));
     let mut own = Vec::new();

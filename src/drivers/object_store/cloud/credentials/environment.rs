@@ -7,14 +7,14 @@ use super::text::unpadded;
 
 /// A snapshot of environment variables. It has no `Debug`, because it holds secrets.
 #[derive(Clone, Default)]
-pub struct Environment {
+pub(crate) struct Environment {
     variables: BTreeMap<String, String>,
     home: Option<PathBuf>,
 }
 
 impl Environment {
     /// The environment of this process.
-    pub fn of_process() -> Environment {
+    pub(crate) fn of_process() -> Environment {
         let variables =
             std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         Environment::new(variables, std::env::home_dir())
@@ -25,7 +25,7 @@ impl Environment {
         Environment { variables: variables.filter(|(_, value)| !value.is_empty()).collect(), home }
     }
 
-    pub fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.variables.get(name).map(String::as_str)
     }
 

@@ -7,7 +7,7 @@ use super::super::connect::CloudOptions;
 use super::{Environment, HttpSettings, http, text};
 
 /// A client builder with everything but the bucket and the HTTP client.
-pub fn google(
+pub(crate) fn google(
     options: &CloudOptions,
     environment: &Environment,
 ) -> CodedResult<(GoogleCloudStorageBuilder, HttpSettings)> {

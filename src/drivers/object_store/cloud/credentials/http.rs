@@ -13,7 +13,7 @@ use super::text;
 
 /// Settings that every HTTP client of one bucket must have.
 #[derive(Clone, Default)]
-pub struct HttpSettings {
+pub(crate) struct HttpSettings {
     allows_http: bool,
     /// Trusted in addition to the system's. The two libraries each have a type of their own for them.
     authorities: Vec<(Certificate, reqwest::Certificate)>,
@@ -21,7 +21,7 @@ pub struct HttpSettings {
 
 impl HttpSettings {
     /// For a service at `endpoint`, or at its provider's usual address.
-    pub fn at(endpoint: Option<&str>) -> HttpSettings {
+    pub(super) fn at(endpoint: Option<&str>) -> HttpSettings {
         HttpSettings { allows_http: endpoint.is_some_and(|url| url.starts_with("http://")), authorities: Vec::new() }
     }
 
@@ -45,14 +45,14 @@ impl HttpSettings {
     }
 
     /// Applies them to a client of the client library.
-    pub fn apply(&self, options: ClientOptions) -> ClientOptions {
+    pub(crate) fn apply(&self, options: ClientOptions) -> ClientOptions {
         let authorities = self.authorities.iter().map(|(certificate, _)| certificate.clone());
         let options = options.with_allow_http(self.allows_http).with_no_system_certificates(self.skips_system());
         authorities.fold(options, ClientOptions::with_root_certificate)
     }
 
     /// Starts a plain HTTP client that has them.
-    pub fn client_builder(&self) -> reqwest::ClientBuilder {
+    pub(crate) fn client_builder(&self) -> reqwest::ClientBuilder {
         let authorities = self.authorities.iter().map(|(_, certificate)| certificate.clone());
         let builder = reqwest::Client::builder().https_only(!self.allows_http);
         if self.skips_system() { builder.tls_certs_only(authorities) } else { builder.tls_certs_merge(authorities) }

@@ -11,12 +11,12 @@ pub(super) mod refresh;
 mod sleep;
 mod text;
 
-pub use aws::{s3, s3_http};
-pub use azure::azure;
-pub use environment::Environment;
-pub use google::google;
-pub use http::HttpSettings;
-pub use sleep::SleepAware;
+pub(crate) use aws::{s3, s3_http};
+pub(crate) use azure::azure;
+pub(crate) use environment::Environment;
+pub(crate) use google::google;
+pub(crate) use http::HttpSettings;
+pub(crate) use sleep::SleepAware;
 
 #[cfg(test)]
 mod tests;

@@ -20,11 +20,11 @@ const LONGEST: Duration = Duration::from_secs(3600);
 const MARGIN: Duration = Duration::from_secs(60);
 
 /// The `store` of client library errors that originate here.
-pub const KEYS: &str = "credentials";
+pub(crate) const KEYS: &str = "credentials";
 
 /// The result of a lookup.
 #[derive(Clone)]
-pub struct Keys {
+pub(crate) struct Keys {
     /// What requests are signed with.
     pub credential: Arc<AwsCredential>,
     /// How long it can be used.
@@ -33,7 +33,7 @@ pub struct Keys {
 
 /// How long keys can be used. Times are by the wall clock, which keeps running while the machine sleeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Validity {
+pub(crate) enum Validity {
     /// They come from a file that may be edited at any time.
     UntilEdited,
     /// They were issued without an expiry time.
@@ -56,7 +56,7 @@ impl Validity {
 type Lookup = dyn Fn() -> CodedResult<Keys> + Send + Sync;
 
 /// Gives the client library the keys for each request.
-pub struct RefreshingCredentials {
+pub(crate) struct RefreshingCredentials {
     lookup: Arc<Lookup>,
     last: Arc<Mutex<Option<Cached>>>,
     /// Held during a lookup, so that only one runs at a time.
@@ -97,7 +97,7 @@ impl Cached {
 
 impl RefreshingCredentials {
     /// Keys from `lookup`, which is first called when a request needs them.
-    pub fn new(lookup: impl Fn() -> CodedResult<Keys> + Send + Sync + 'static) -> RefreshingCredentials {
+    pub(super) fn new(lookup: impl Fn() -> CodedResult<Keys> + Send + Sync + 'static) -> RefreshingCredentials {
         RefreshingCredentials { lookup: Arc::new(lookup), last: Arc::default(), renewing: Arc::default() }
     }
 

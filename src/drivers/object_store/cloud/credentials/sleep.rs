@@ -17,7 +17,7 @@ const HARMLESS_SLEEP: Duration = Duration::from_secs(60);
 type Provider<T> = Arc<dyn CredentialProvider<Credential = T>>;
 
 /// Gives the credentials of a provider that has not slept.
-pub struct SleepAware<T> {
+pub(crate) struct SleepAware<T> {
     build: Box<dyn Fn() -> Result<Provider<T>> + Send + Sync>,
     current: Mutex<Built<T>>,
 }
@@ -41,7 +41,7 @@ impl<T> Built<T> {
 
 impl<T> SleepAware<T> {
     /// `build` makes a provider that has no token yet.
-    pub fn new(build: impl Fn() -> Result<Provider<T>> + Send + Sync + 'static) -> Result<Arc<SleepAware<T>>> {
+    pub(crate) fn new(build: impl Fn() -> Result<Provider<T>> + Send + Sync + 'static) -> Result<Arc<SleepAware<T>>> {
         Ok(Arc::new(SleepAware { current: Mutex::new(Built::now(build()?)), build: Box::new(build) }))
     }
 

@@ -11,7 +11,7 @@ use nexus_kernel::util::text::printable;
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// The text of a file in UTF-8 or UTF-16, without a byte order mark and with `\n` at the end of lines.
-pub fn read(path: &Path) -> io::Result<String> {
+pub(super) fn read(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
@@ -24,17 +24,17 @@ pub fn read(path: &Path) -> io::Result<String> {
 }
 
 /// The text of a file that was given with `--credentials-file`.
-pub fn read_credentials(path: &Path) -> CodedResult<String> {
+pub(super) fn read_credentials(path: &Path) -> CodedResult<String> {
     read(path).with_context(|| format!("the credentials file {} can't be read", printable(path)))
 }
 
 /// Removes surrounding whitespace and invisible characters.
-pub fn unpadded(text: &str) -> &str {
+pub(super) fn unpadded(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}'))
 }
 
 /// Removes padding and one pair of surrounding quotes, which no key, address or name contains.
-pub fn unquoted(text: &str) -> &str {
+pub(super) fn unquoted(text: &str) -> &str {
     let text = unpadded(text);
     let pairs = [('"', '"'), ('\'', '\''), ('\u{201c}', '\u{201d}'), ('\u{2018}', '\u{2019}')];
     pairs.iter().find_map(|(open, close)| text.strip_prefix(*open)?.strip_suffix(*close)).map_or(text, unpadded)

@@ -23,15 +23,15 @@ pub(super) struct Takeover {
 
 impl Takeover {
     /// An upper bound on the takeover that led to a claim, if one did. Its epoch was no less than its first id.
-    pub fn before(claim: &Mark) -> Option<Takeover> {
+    pub(super) fn before(claim: &Mark) -> Option<Takeover> {
         (claim.epoch >= MIN_FIRST_ID).then_some(Takeover { epoch: claim.epoch, first_id: claim.epoch })
     }
 
-    pub fn line(self) -> String {
+    pub(super) fn line(self) -> String {
         format!("{PREFIX}{} {}\n", self.epoch, self.first_id)
     }
 
-    pub fn parse(line: &str) -> Option<Takeover> {
+    pub(super) fn parse(line: &str) -> Option<Takeover> {
         let (epoch, first_id) = line.strip_prefix(PREFIX)?.split_once(' ')?;
         Some(Takeover { epoch: epoch.parse().ok()?, first_id: first_id.parse().ok()? })
     }

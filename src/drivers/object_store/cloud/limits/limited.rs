@@ -20,14 +20,14 @@ use super::{Direction, Limiter, Urgency};
 /// request is charged once. Reads and uploads carry the limiter in their extensions, which tells the HTTP client when
 /// the store is being closed.
 #[derive(Debug)]
-pub struct Limited {
+pub(crate) struct Limited {
     inner: Arc<dyn ObjectStore>,
     limiter: Arc<Limiter>,
 }
 
 impl Limited {
     /// Wraps `inner` with the limits of `limiter`.
-    pub fn new(inner: Arc<dyn ObjectStore>, limiter: Arc<Limiter>) -> Limited {
+    pub(crate) fn new(inner: Arc<dyn ObjectStore>, limiter: Arc<Limiter>) -> Limited {
         Limited { inner, limiter }
     }
 }

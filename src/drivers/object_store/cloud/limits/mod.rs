@@ -15,15 +15,15 @@ use tokio::sync::Notify;
 use rate_limiter::{RateLimiter, Waiter};
 use slots::{Slots, Ticket};
 
-pub use crate::object_store::StoreLimits;
-pub use limited::Limited;
+pub(crate) use crate::object_store::StoreLimits;
+pub(crate) use limited::Limited;
 
 /// The default limit on requests in flight. Each one uses memory, and hundreds of processes may be waiting for a store.
 const DEFAULT_MAX_REQUESTS: u32 = 96;
 
 /// The priority of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Urgency {
+pub(crate) enum Urgency {
     /// A caller is waiting for it.
     Demand,
     /// It is a prefetch.
@@ -54,7 +54,7 @@ struct State {
 
 /// The direction of a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Direction {
+pub(crate) enum Direction {
     /// To the store.
     Up,
     /// From the store.
@@ -103,20 +103,20 @@ impl Limiter {
     }
 
     /// How many requests had to wait, and their total wait in milliseconds.
-    pub fn waited(&self) -> (u64, u64) {
+    pub(super) fn waited(&self) -> (u64, u64) {
         (self.waited.load(Ordering::Relaxed), self.waited_us.load(Ordering::Relaxed) / 1000)
     }
 
     /// How many requests are waiting for bandwidth or a slot.
     #[cfg(test)]
-    pub fn waiting(&self) -> usize {
+    pub(super) fn waiting(&self) -> usize {
         let state = self.state.lock();
         state.slots.waiting() + state.up.waiting() + state.down.waiting()
     }
 
     /// Waits until a request that transfers `bytes` may start. It takes a slot only after its bandwidth is granted, so
     /// waiting for bandwidth does not block other requests.
-    pub async fn begin(self: &Arc<Limiter>, direction: Direction, bytes: u64, urgency: Urgency) -> Permit {
+    pub(super) async fn begin(self: &Arc<Limiter>, direction: Direction, bytes: u64, urgency: Urgency) -> Permit {
         let started = Instant::now();
         let mut waited = false;
         if bytes > 0 {
@@ -195,7 +195,7 @@ impl Drop for SlotWait<'_> {
 
 /// The slot of a request in flight, released on drop.
 #[derive(Debug)]
-pub struct Permit {
+pub(crate) struct Permit {
     limiter: Arc<Limiter>,
     urgency: Urgency,
 }

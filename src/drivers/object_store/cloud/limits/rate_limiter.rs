@@ -21,12 +21,12 @@ const MIN_WAIT: Duration = Duration::from_millis(1);
 
 /// A request that is waiting for bandwidth.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Waiter(u64);
+pub(crate) struct Waiter(u64);
 
 /// A token bucket with one token per byte. Requests are charged before they start, round-robin, so a small request
 /// waits for only one turn of each earlier request, however large that is.
 #[derive(Debug, Default)]
-pub struct RateLimiter {
+pub(crate) struct RateLimiter {
     /// Bytes per second. `None` means unlimited.
     rate: Option<u64>,
     tokens: f64,
@@ -40,13 +40,13 @@ pub struct RateLimiter {
 
 impl RateLimiter {
     /// Changes the rate.
-    pub fn set(&mut self, now: Duration, rate: Option<u64>) {
+    pub(super) fn set(&mut self, now: Duration, rate: Option<u64>) {
         self.fill(now);
         self.rate = rate.map(|rate| rate.max(1));
     }
 
     /// Queues a request for `bytes`. The caller must poll until it is granted, or leave.
-    pub fn join(&mut self, now: Duration, bytes: u64, urgency: Urgency) -> Waiter {
+    pub(super) fn join(&mut self, now: Duration, bytes: u64, urgency: Urgency) -> Waiter {
         self.fill(now);
         self.last += 1;
         let waiter = Waiter(self.last);
@@ -59,7 +59,7 @@ impl RateLimiter {
     }
 
     /// Returns `Ok` if the request is granted, or else how long to wait before polling again.
-    pub fn poll(&mut self, now: Duration, waiter: Waiter) -> Result<(), Duration> {
+    pub(super) fn poll(&mut self, now: Duration, waiter: Waiter) -> Result<(), Duration> {
         self.fill(now);
         self.take_turns();
         if self.granted.remove(&waiter) {
@@ -71,7 +71,7 @@ impl RateLimiter {
     }
 
     /// Cancels a request. Its tokens are not refunded.
-    pub fn leave(&mut self, waiter: Waiter) {
+    pub(super) fn leave(&mut self, waiter: Waiter) {
         self.demand.retain(|(other, _)| *other != waiter);
         self.ahead.retain(|(other, _)| *other != waiter);
         self.granted.remove(&waiter);
@@ -79,7 +79,7 @@ impl RateLimiter {
 
     /// How many requests are waiting.
     #[cfg(test)]
-    pub fn waiting(&self) -> usize {
+    pub(super) fn waiting(&self) -> usize {
         self.demand.len() + self.ahead.len()
     }
 

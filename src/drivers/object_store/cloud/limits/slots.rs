@@ -6,12 +6,12 @@ use super::Urgency;
 
 /// A request that is waiting for a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Ticket(u64, Urgency);
+pub(crate) struct Ticket(u64, Urgency);
 
 /// Grants slots in FIFO order, with demand before prefetch. If there are several slots, prefetches leave one free, so
 /// that demand never waits for a large prefetch.
 #[derive(Debug, Default)]
-pub struct Slots {
+pub(crate) struct Slots {
     limit: Option<u32>,
     used: u32,
     used_ahead: u32,
@@ -22,12 +22,12 @@ pub struct Slots {
 
 impl Slots {
     /// Changes the limit. Requests in flight are not affected.
-    pub fn set(&mut self, limit: Option<u32>) {
+    pub(super) fn set(&mut self, limit: Option<u32>) {
         self.limit = limit.map(|limit| limit.max(1));
     }
 
     /// Queues a request. The caller must enter or leave.
-    pub fn join(&mut self, urgency: Urgency) -> Ticket {
+    pub(super) fn join(&mut self, urgency: Urgency) -> Ticket {
         self.last += 1;
         let id = self.last;
         self.queue(urgency).push_back(id);
@@ -35,7 +35,7 @@ impl Slots {
     }
 
     /// Takes a slot if the request may start.
-    pub fn enter(&mut self, ticket: Ticket) -> bool {
+    pub(super) fn enter(&mut self, ticket: Ticket) -> bool {
         let Ticket(id, urgency) = ticket;
         let may = match self.limit {
             None => true,
@@ -59,19 +59,19 @@ impl Slots {
     }
 
     /// Cancels a waiting request.
-    pub fn leave(&mut self, ticket: Ticket) {
+    pub(super) fn leave(&mut self, ticket: Ticket) {
         self.queue(ticket.1).retain(|other| *other != ticket.0);
     }
 
     /// Releases the slot of a finished request.
-    pub fn end(&mut self, urgency: Urgency) {
+    pub(super) fn end(&mut self, urgency: Urgency) {
         self.used = self.used.saturating_sub(1);
         self.used_ahead = self.used_ahead.saturating_sub(u32::from(urgency == Urgency::Prefetch));
     }
 
     /// How many requests are waiting.
     #[cfg(test)]
-    pub fn waiting(&self) -> usize {
+    pub(super) fn waiting(&self) -> usize {
         self.demand.len() + self.ahead.len()
     }
 

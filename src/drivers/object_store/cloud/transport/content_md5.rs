@@ -22,7 +22,7 @@ const HEADER: &str = "content-md5";
 const CRC_HEADER: &str = "x-amz-checksum-crc64nvme";
 
 /// Wraps a connector, or one of its clients.
-pub struct WithMd5<T> {
+pub(crate) struct WithMd5<T> {
     pub inner: T,
     /// Amazon wants the header signed. This is set once the client that has the credentials is built.
     pub signer: Arc<OnceLock<Signer>>,

@@ -18,7 +18,7 @@ const MAX_MESSAGE_CHARS: usize = 240;
 
 /// Why a request failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Cause {
+pub(crate) enum Cause {
     /// The service asks for fewer requests.
     Throttled,
     /// A server error, a timeout, a concurrent operation or a damaged reply.
@@ -201,7 +201,7 @@ const CAP_MESSAGES: [&str; 3] =
 
 impl Cause {
     /// Whether repeating the same request soon can succeed.
-    pub fn is_transient(self) -> bool {
+    pub(super) fn is_transient(self) -> bool {
         matches!(self, Cause::Throttled | Cause::Transient | Cause::ConnectionRefused | Cause::UnknownHost)
     }
 
@@ -236,7 +236,7 @@ impl Cause {
 
 /// A failed request. It is displayed as one short line without markup.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Fault {
+pub(crate) struct Fault {
     /// Why it failed.
     pub cause: Cause,
     /// The status of the reply; `None` if there was no complete reply.
@@ -258,7 +258,7 @@ impl Fault {
     }
 
     /// A fault that the service has not described.
-    pub fn plain(cause: Cause, message: &str) -> Fault {
+    pub(crate) fn plain(cause: Cause, message: &str) -> Fault {
         let (code, message) = (String::new(), shorten(message));
         Fault { cause, status: None, code, region: None, retry_after: Duration::ZERO, message }
     }
@@ -302,7 +302,7 @@ impl Fault {
     }
 
     /// The fault behind an error of the client library, if there is one.
-    pub fn behind<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Fault> {
+    pub(crate) fn behind<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Fault> {
         std::iter::successors(Some(error), |error| (*error).source()).find_map(|error| error.downcast_ref())
     }
 }

@@ -7,7 +7,7 @@ use super::operation::parameter;
 use super::xml::Element;
 
 /// The page in its normal form, or what is wrong with it.
-pub fn normalize(request: &HttpRequest, page: &Element<'_>) -> Result<String, &'static str> {
+pub(super) fn normalize(request: &HttpRequest, page: &Element<'_>) -> Result<String, &'static str> {
     let (token_name, token_parameter) = match page.name.as_str() {
         "ListBucketResult" => ("NextContinuationToken", "continuation-token"),
         "EnumerationResults" => ("NextMarker", "marker"),

@@ -14,7 +14,7 @@ const ENTRIES: [(&str, &str); 4] =
 
 /// A request extension that filters the response and collects the removed keys.
 #[derive(Clone, Default)]
-pub struct ListingFilter {
+pub(crate) struct ListingFilter {
     removed: Arc<Mutex<Vec<String>>>,
     /// A prefix that the client library cannot represent, and the alias that replaces it in keys.
     alias: Option<(String, &'static str)>,
@@ -22,12 +22,12 @@ pub struct ListingFilter {
 
 impl ListingFilter {
     /// A filter that first replaces `prefix` with `alias` at the start of each key.
-    pub fn replacing(prefix: &str, alias: &'static str) -> ListingFilter {
+    pub(crate) fn replacing(prefix: &str, alias: &'static str) -> ListingFilter {
         ListingFilter { alias: Some((prefix.to_owned(), alias)), ..ListingFilter::default() }
     }
 
     /// Returns the response without the unparsable keys.
-    pub async fn apply(&self, response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    pub(super) async fn apply(&self, response: HttpResponse) -> Result<HttpResponse, HttpError> {
         let (head, body) = response.into_parts();
         let mut listing = String::from_utf8_lossy(&body.bytes().await?).into_owned();
         if let Some((prefix, alias)) = &self.alias {
@@ -39,7 +39,7 @@ impl ListingFilter {
     }
 
     /// The removed keys, as the service sent them.
-    pub fn removed(&self) -> Vec<String> {
+    pub(crate) fn removed(&self) -> Vec<String> {
         self.removed.lock().clone()
     }
 }

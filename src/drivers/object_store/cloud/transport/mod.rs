@@ -29,12 +29,12 @@ use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub use content_md5::WithMd5;
-pub use fault::{Cause, Fault};
-pub use listing_filter::ListingFilter;
-pub use payload_signing::PayloadSigning;
-pub use reply::CopyStatus;
-pub use xml::Element;
+pub(crate) use content_md5::WithMd5;
+pub(crate) use fault::{Cause, Fault};
+pub(crate) use listing_filter::ListingFilter;
+pub(crate) use payload_signing::PayloadSigning;
+pub(crate) use reply::CopyStatus;
+pub(crate) use xml::Element;
 
 use super::connect::{CONNECT_TIMEOUT, CloudOptions};
 use super::credentials::HttpSettings;
@@ -56,7 +56,7 @@ const OUTAGE_MEMORY: Duration = Duration::from_secs(5);
 
 /// Counts what single attempts do, whatever becomes of their requests.
 #[derive(Debug, Default)]
-pub struct Attempts {
+pub(crate) struct Attempts {
     /// Those that got no reply, or one that is worth a retry.
     pub failed: AtomicU64,
     /// The bytes of large bodies that connections have taken.
@@ -65,7 +65,7 @@ pub struct Attempts {
 
 /// Creates the HTTP clients of one bucket.
 #[derive(Clone, Debug)]
-pub struct Connector {
+pub(crate) struct Connector {
     attempts: Arc<Attempts>,
     silence: Duration,
     deadline: Duration,
@@ -78,7 +78,7 @@ pub struct Connector {
 
 impl Connector {
     /// A connector with the timeouts of `options` that counts in `attempts`.
-    pub fn new(options: &CloudOptions, attempts: &Arc<Attempts>) -> Connector {
+    pub(super) fn new(options: &CloudOptions, attempts: &Arc<Attempts>) -> Connector {
         Connector {
             attempts: attempts.clone(),
             silence: options.silence,
@@ -91,12 +91,12 @@ impl Connector {
     }
 
     /// Makes our own clients trust the certificate authorities in `http`, which [`ClientOptions`] does not reveal.
-    pub fn with_settings(self, http: HttpSettings) -> Connector {
+    pub(super) fn with_settings(self, http: HttpSettings) -> Connector {
         Connector { http, ..self }
     }
 
     /// Settings for the one retry that is left to the client library: resuming a download that broke off.
-    pub fn resume_config(&self) -> RetryConfig {
+    pub(super) fn resume_config(&self) -> RetryConfig {
         RetryConfig {
             backoff: BackoffConfig { init_backoff: FIRST_PAUSE, max_backoff: MAX_PAUSE, base: 2.0 },
             max_retries: usize::MAX,

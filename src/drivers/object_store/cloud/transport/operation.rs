@@ -7,7 +7,7 @@ use object_store::client::HttpRequest;
 
 /// The calls whose replies need different checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Operation {
+pub(crate) enum Operation {
     /// GET or HEAD of an object.
     Read,
     /// PUT of an object.
@@ -46,7 +46,7 @@ const METADATA_HEADERS: [&str; 4] =
 
 impl Operation {
     /// The call that `request` makes.
-    pub fn of(request: &HttpRequest) -> Operation {
+    pub(super) fn of(request: &HttpRequest) -> Operation {
         let has_header = |name: &str| request.headers().contains_key(name);
         let has = |name| parameter(request, name).is_some();
         let is_form =
@@ -75,12 +75,12 @@ impl Operation {
 }
 
 /// The value of a query parameter, still percent-encoded.
-pub fn parameter<'a>(request: &'a HttpRequest, name: &str) -> Option<&'a str> {
+pub(super) fn parameter<'a>(request: &'a HttpRequest, name: &str) -> Option<&'a str> {
     let mut pairs = request.uri().query()?.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
 /// Whether the request applies only if the object is absent, or unchanged.
-pub fn is_conditional(request: &HttpRequest) -> bool {
+pub(super) fn is_conditional(request: &HttpRequest) -> bool {
     request.headers().keys().any(|name| name.as_str().starts_with("if-") || name.as_str().contains("-if-"))
 }

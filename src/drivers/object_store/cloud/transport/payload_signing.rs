@@ -5,7 +5,7 @@
 
 /// How a request body is protected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PayloadSigning {
+pub(crate) enum PayloadSigning {
     /// Its SHA-256 is signed.
     Signed,
     /// By TLS alone.
@@ -17,7 +17,7 @@ pub enum PayloadSigning {
 impl PayloadSigning {
     /// Chooses the protection for a service at `endpoint`, or at Amazon's default address. `setting` is the value of
     /// `AWS_UNSIGNED_PAYLOAD`.
-    pub fn at(endpoint: Option<&str>, setting: Option<&str>) -> PayloadSigning {
+    pub(crate) fn at(endpoint: Option<&str>, setting: Option<&str>) -> PayloadSigning {
         if setting.is_some_and(|setting| setting.eq_ignore_ascii_case("false") || setting == "0") {
             return PayloadSigning::Signed;
         }

@@ -14,7 +14,7 @@ use super::xml::Element;
 
 /// The state of the copy that created an Azure blob. It is attached to the reply to a read, as an extension.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum CopyStatus {
+pub(crate) enum CopyStatus {
     /// The blob is still incomplete.
     Pending,
     /// The copy has failed or was aborted.
@@ -32,7 +32,11 @@ impl CopyStatus {
 }
 
 /// The reply as the client library should see it, or the fault that it stands for.
-pub async fn check(operation: Operation, request: &HttpRequest, reply: HttpResponse) -> Result<HttpResponse, Fault> {
+pub(super) async fn check(
+    operation: Operation,
+    request: &HttpRequest,
+    reply: HttpResponse,
+) -> Result<HttpResponse, Fault> {
     let (mut head, body) = reply.into_parts();
     if operation == Operation::Read && head.status.is_success() {
         if let Some(status) = CopyStatus::of(&head.headers) {

@@ -24,7 +24,7 @@ const MAX_DRAIN_FACTOR: u32 = 6;
 const MIN_TCP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the attempts of one request pass on to each other.
-pub struct UploadState {
+pub(crate) struct UploadState {
     /// When the time for retries began. Sending the body can take longer than all of that time, so it begins again after
     /// the first attempt, and when a connection first breaks.
     pub deadline_start: Instant,
@@ -34,7 +34,7 @@ pub struct UploadState {
 }
 
 impl UploadState {
-    pub fn start() -> UploadState {
+    pub(super) fn start() -> UploadState {
         UploadState { deadline_start: Instant::now(), is_retry: false, has_broken: false, has_timed_out: false }
     }
 
@@ -53,7 +53,7 @@ impl UploadState {
 
 /// Sends large bodies.
 #[derive(Debug)]
-pub struct Sender {
+pub(crate) struct Sender {
     /// Created on first use, because that loads the system's certificates.
     client: OnceLock<reqwest::Client>,
     allows_http: bool,
@@ -64,17 +64,17 @@ pub struct Sender {
 
 impl Sender {
     /// A sender that fails a request after `silence` without progress.
-    pub fn new(allows_http: bool, silence: Duration, http: HttpSettings, attempts: Arc<Attempts>) -> Sender {
+    pub(super) fn new(allows_http: bool, silence: Duration, http: HttpSettings, attempts: Arc<Attempts>) -> Sender {
         Sender { client: OnceLock::new(), allows_http, silence, http, attempts }
     }
 
     /// Whether a request is large enough to need this sender.
-    pub fn takes(request: &HttpRequest) -> bool {
+    pub(super) fn takes(request: &HttpRequest) -> bool {
         request.method() == "PUT" && request.body().content_length() > PIECE
     }
 
     /// Sends the request and reads the whole response.
-    pub async fn send(&self, request: HttpRequest, state: &mut UploadState) -> Result<HttpResponse, HttpError> {
+    pub(super) async fn send(&self, request: HttpRequest, state: &mut UploadState) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
         head.headers.insert(reqwest::header::CONTENT_LENGTH, body.content_length().into());
         let unsent = Arc::new(AtomicUsize::new(body.content_length()));
@@ -125,7 +125,7 @@ impl Sender {
 }
 
 /// Starts a client for a bucket. It follows no redirects, and leaves the bodies of replies as they are.
-pub fn client_builder(http: &HttpSettings, allows_http: bool) -> reqwest::ClientBuilder {
+pub(super) fn client_builder(http: &HttpSettings, allows_http: bool) -> reqwest::ClientBuilder {
     let builder = http.client_builder().user_agent(concat!("nexus/", env!("CARGO_PKG_VERSION")));
     let builder = builder.http1_only().https_only(!allows_http).redirect(reqwest::redirect::Policy::none());
     let builder = builder.no_gzip().no_brotli().no_zstd().no_deflate();

@@ -8,7 +8,7 @@ use quick_xml::events::Event;
 const MAX_DEPTH: usize = 32;
 
 /// An element and its descendants.
-pub struct Element<'a> {
+pub(crate) struct Element<'a> {
     /// The name, without a namespace prefix.
     pub name: String,
     /// The element as written, with its tags.
@@ -21,7 +21,7 @@ pub struct Element<'a> {
 
 impl<'a> Element<'a> {
     /// The root element of a document; `None` if the text is not XML or ends before the root does.
-    pub fn parse(text: &'a str) -> Option<Element<'a>> {
+    pub(crate) fn parse(text: &'a str) -> Option<Element<'a>> {
         let text = text.trim_start_matches('\u{feff}');
         let mut reader = Reader::from_str(text);
         reader.config_mut().allow_dangling_amp = true;
@@ -51,12 +51,12 @@ impl<'a> Element<'a> {
     }
 
     /// The first child with this name.
-    pub fn child(&self, name: &str) -> Option<&Element<'a>> {
+    pub(crate) fn child(&self, name: &str) -> Option<&Element<'a>> {
         self.children.iter().find(|child| child.name == name)
     }
 
     /// The unescaped text of the first child with this name; empty if there is none.
-    pub fn text_of(&self, name: &str) -> String {
+    pub(crate) fn text_of(&self, name: &str) -> String {
         let raw = self.child(name).map_or("", |child| child.inner);
         quick_xml::escape::unescape(raw).map_or_else(|_| raw.to_owned(), Into::into)
     }

@@ -19,7 +19,7 @@ const MAX_UPLOADS: &str = "1000";
 const MAX_BYTES: usize = 4 << 20;
 
 /// A client for unfinished uploads below a prefix.
-pub struct MultipartCleanup {
+pub(crate) struct MultipartCleanup {
     store: AmazonS3,
     region: String,
     http: HttpClient,
@@ -30,14 +30,19 @@ pub struct MultipartCleanup {
 
 /// An unfinished multipart upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PendingUpload {
+pub(crate) struct PendingUpload {
     key: String,
     upload: String,
 }
 
 impl MultipartCleanup {
     /// A client for the blobs below `url` that signs for `region`.
-    pub fn new(store: AmazonS3, region: String, url: &StoreUrl, options: &CloudOptions) -> Result<MultipartCleanup> {
+    pub(crate) fn new(
+        store: AmazonS3,
+        region: String,
+        url: &StoreUrl,
+        options: &CloudOptions,
+    ) -> Result<MultipartCleanup> {
         let name = url.to_string();
         let http = s3_client(options).map_err(|error| explain(&name, &error))?;
         let blob_prefix = if url.prefix.is_empty() { "blobs/".to_owned() } else { format!("{}/blobs/", url.prefix) };
@@ -45,19 +50,19 @@ impl MultipartCleanup {
     }
 
     /// Lists unfinished uploads of blobs. Call it before this daemon starts any.
-    pub async fn list(&self) -> Result<Vec<PendingUpload>> {
+    pub(crate) async fn list(&self) -> Result<Vec<PendingUpload>> {
         let query = [("uploads", ""), ("prefix", self.blob_prefix.as_str()), ("max-uploads", MAX_UPLOADS)];
         let listing = self.send("GET", "", &query).await?;
         Ok(parse(&listing, &self.blob_prefix))
     }
 
     /// Aborts an upload, which deletes its parts.
-    pub async fn abort(&self, begun: &PendingUpload) -> Result<()> {
+    pub(crate) async fn abort(&self, begun: &PendingUpload) -> Result<()> {
         self.send("DELETE", &begun.key, &[("uploadId", &begun.upload)]).await.map(drop)
     }
 
     /// Reads the bucket's lifecycle configuration, for which the client library has no call either.
-    pub async fn lifecycle(&self) -> Result<String> {
+    pub(crate) async fn lifecycle(&self) -> Result<String> {
         self.send("GET", "", &[("lifecycle", "")]).await
     }
 

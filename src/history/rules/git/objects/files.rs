@@ -7,18 +7,18 @@ use nexus_kernel::{Error, Ino, Result};
 use crate::rules::Files;
 
 /// The files of a git directory. Paths start there, and no symbolic link is followed.
-pub struct GitFiles<'a> {
+pub(crate) struct GitFiles<'a> {
     files: &'a dyn Files,
     paths: RefCell<Vec<Vec<u8>>>,
 }
 
 impl<'a> GitFiles<'a> {
-    pub fn new(files: &'a dyn Files) -> GitFiles<'a> {
+    pub(super) fn new(files: &'a dyn Files) -> GitFiles<'a> {
         GitFiles { files, paths: RefCell::default() }
     }
 
     /// Returns the number by which a regular file is read, if there is one.
-    pub fn find(&self, path: &[u8]) -> Result<Option<Ino>> {
+    pub(super) fn find(&self, path: &[u8]) -> Result<Option<Ino>> {
         if self.files.size_of(path)?.is_none() {
             return Ok(None);
         }
@@ -28,12 +28,12 @@ impl<'a> GitFiles<'a> {
     }
 
     /// Returns the names in a directory, or none if it is missing.
-    pub fn names(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
+    pub(super) fn names(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
         self.files.names_in(dir)
     }
 
     /// Returns `len` bytes of a file, or fewer at its end.
-    pub fn read(&self, file: Ino, offset: u64, len: usize) -> Result<Vec<u8>> {
+    pub(super) fn read(&self, file: Ino, offset: u64, len: usize) -> Result<Vec<u8>> {
         self.files.read_at(self.paths.borrow().get(file.0 as usize).ok_or(Error::NotFound)?, offset, len as u64)
     }
 }

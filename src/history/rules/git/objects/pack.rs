@@ -7,9 +7,9 @@ use nexus_kernel::Ino;
 use super::object::{HashKind, Object, ObjectError, ObjectId, ObjectKind, Result};
 use super::reader::Reader;
 
-pub const INDEX_HEADER: &[u8] = b"\xfftOc\0\0\0\x02";
+pub(super) const INDEX_HEADER: &[u8] = b"\xfftOc\0\0\0\x02";
 /// The bit of an offset in the index that makes it the position of an offset of 64 bits.
-pub const LARGE_OFFSET: u32 = 1 << 31;
+pub(super) const LARGE_OFFSET: u32 = 1 << 31;
 /// Where the ids start in an index: after the header, and a count for each first byte.
 const IDS_START: usize = INDEX_HEADER.len() + 256 * 4;
 /// The longest chain of deltas that git writes. It also ends a cycle.
@@ -22,7 +22,7 @@ const ID_DELTA: u8 = 7;
 const BAD_INDEX: ObjectError = ObjectError::Damaged("the index of a pack");
 const BAD_ENTRY: ObjectError = ObjectError::Damaged("an entry of a pack");
 
-pub struct Pack {
+pub(crate) struct Pack {
     file: Ino,
     index: Ino,
     hash: HashKind,
@@ -45,7 +45,7 @@ struct Chain {
 }
 
 impl Pack {
-    pub fn open(reader: &Reader<'_>, file: Ino, index: Ino, hash: HashKind) -> Result<Pack> {
+    pub(super) fn open(reader: &Reader<'_>, file: Ino, index: Ino, hash: HashKind) -> Result<Pack> {
         let start = reader.read(index, 0, IDS_START)?;
         if start.len() != IDS_START {
             return Err(BAD_INDEX);
@@ -56,7 +56,7 @@ impl Pack {
     }
 
     /// Returns the offset of an object's entry.
-    pub fn find(&self, reader: &Reader<'_>, id: &ObjectId) -> Result<Option<u64>> {
+    pub(super) fn find(&self, reader: &Reader<'_>, id: &ObjectId) -> Result<Option<u64>> {
         let count_through = |byte: usize| self.fanout.get(byte).map_or(0, |count| u64::from(*count));
         let first_byte = id.as_bytes().first().map_or(0, |byte| usize::from(*byte));
         let id_bytes = self.hash.id_bytes();
@@ -88,11 +88,11 @@ impl Pack {
     }
 
     /// Returns the type of the object at `offset`, without decompressing anything.
-    pub fn kind(&self, reader: &Reader<'_>, offset: u64) -> Result<ObjectKind> {
+    pub(super) fn kind(&self, reader: &Reader<'_>, offset: u64) -> Result<ObjectKind> {
         Ok(self.chain(reader, offset)?.kind)
     }
 
-    pub fn read(&self, reader: &Reader<'_>, offset: u64) -> Result<Object> {
+    pub(super) fn read(&self, reader: &Reader<'_>, offset: u64) -> Result<Object> {
         let inflate = |stream: &Stream| reader.inflate(self.file, stream.offset, reader.admit(stream.size_bytes)?);
         let chain = self.chain(reader, offset)?;
         let mut data = inflate(&chain.base)?;

@@ -17,13 +17,13 @@ const MIN_READ_COST_BYTES: u64 = 512;
 const MIN_CHUNK_BYTES: usize = 512;
 const MAX_CHUNK_BYTES: usize = 256 << 10;
 
-pub struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     pub files: GitFiles<'a>,
     work_bytes: Cell<u64>,
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(files: GitFiles<'a>) -> Reader<'a> {
+    pub(super) fn new(files: GitFiles<'a>) -> Reader<'a> {
         Reader { files, work_bytes: Cell::new(0) }
     }
 
@@ -33,7 +33,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Accounts for an object or delta of the size that its header states, and returns that size.
-    pub fn admit(&self, size_bytes: u64) -> Result<usize> {
+    pub(super) fn admit(&self, size_bytes: u64) -> Result<usize> {
         match usize::try_from(size_bytes) {
             Ok(size) if size_bytes <= MAX_OBJECT_BYTES => self.spend(size_bytes).map(|()| size),
             _ => Err(ObjectError::Limit("128 MiB for one object")),
@@ -41,20 +41,20 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns `len` bytes of a file, or fewer at its end.
-    pub fn read(&self, file: Ino, offset: u64, len: usize) -> Result<Vec<u8>> {
+    pub(super) fn read(&self, file: Ino, offset: u64, len: usize) -> Result<Vec<u8>> {
         self.spend((len as u64).max(MIN_READ_COST_BYTES))?;
         Ok(self.files.read(file, offset, len)?)
     }
 
     /// Returns the content of the zlib stream at `offset`, which must be `len` bytes.
-    pub fn inflate(&self, file: Ino, offset: u64, len: usize) -> Result<Vec<u8>> {
+    pub(super) fn inflate(&self, file: Ino, offset: u64, len: usize) -> Result<Vec<u8>> {
         // There is room for one byte more only if the stream ends, with the right checksum.
         let data = self.inflate_start(file, offset, len + 1)?;
         if data.len() == len { Ok(data) } else { Err(ObjectError::Damaged("the size of an object")) }
     }
 
     /// Returns the first `len` bytes of the zlib stream at `offset`, or all if it has fewer.
-    pub fn inflate_start(&self, file: Ino, offset: u64, len: usize) -> Result<Vec<u8>> {
+    pub(super) fn inflate_start(&self, file: Ino, offset: u64, len: usize) -> Result<Vec<u8>> {
         let mut stream = Decompress::new(true);
         let mut data = vec![0; len];
         while let Some(rest) = data.get_mut(stream.total_out() as usize..).filter(|rest| !rest.is_empty()) {

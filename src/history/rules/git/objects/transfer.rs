@@ -77,7 +77,7 @@ impl PackFile {
 }
 
 /// Appends bytes to one of the files of a new pack.
-pub type PackSink<'a> = dyn FnMut(PackFile, &[u8]) -> Result<()> + 'a;
+pub(crate) type PackSink<'a> = dyn FnMut(PackFile, &[u8]) -> Result<()> + 'a;
 
 /// What the index says about an object.
 struct IndexEntry {

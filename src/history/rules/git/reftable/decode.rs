@@ -17,7 +17,7 @@ const FOOTER_FIELD_BYTES: usize = 5 * 8 + 4;
 /// What a record takes in memory, besides its bytes.
 const RECORD_OVERHEAD_BYTES: usize = 100;
 
-pub struct Table {
+pub(crate) struct Table {
     pub records: Records,
     pub peeled: BTreeMap<Vec<u8>, Vec<u8>>,
     pub id_bytes: usize,
@@ -25,10 +25,10 @@ pub struct Table {
 }
 
 /// The memory that is left. A small table can expand to far more than its size.
-pub struct Budget(u64);
+pub(crate) struct Budget(u64);
 
 impl Budget {
-    pub fn new(bytes: u64) -> Budget {
+    pub(super) fn new(bytes: u64) -> Budget {
         Budget(bytes)
     }
 
@@ -90,7 +90,7 @@ impl<'a> Input<'a> {
 }
 
 /// Fails with [`Error::NotSupported`] if the table is damaged, or of an unknown version.
-pub fn table(bytes: &[u8], sections: Sections, budget: &mut Budget) -> Result<Table> {
+pub(super) fn table(bytes: &[u8], sections: Sections, budget: &mut Budget) -> Result<Table> {
     budget.spend(bytes.len())?;
     let mut header = Input(bytes);
     let is_table = header.take(MAGIC.len())? == MAGIC;

@@ -21,7 +21,7 @@ const MAX_BLOCK_BYTES: usize = (1 << 24) - 1;
 const BLOCK_OVERHEAD_BYTES: usize = 64;
 
 /// Returns a table whose transactions have these update indexes, or `None` if a value is no id of that length.
-pub fn table(
+pub(super) fn table(
     records: &Records,
     peeled: &BTreeMap<Vec<u8>, Vec<u8>>,
     id_bytes: usize,

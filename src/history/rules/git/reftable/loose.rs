@@ -11,7 +11,7 @@ use crate::rules::git::layout::Part;
 use crate::rules::git::refs::is_root_name;
 use crate::rules::{Draft, FileStat, Files, MemoryFiles, path};
 
-pub struct LooseRefs<'a> {
+pub(crate) struct LooseRefs<'a> {
     /// Has all other files.
     git_dir: &'a dyn Files,
     stack: Stack,
@@ -19,18 +19,18 @@ pub struct LooseRefs<'a> {
 }
 
 /// Whether [`LooseRefs`] has its own version of a path.
-pub fn is_shown_as_file(file: &[u8]) -> bool {
+pub(crate) fn is_shown_as_file(file: &[u8]) -> bool {
     Part::of(file).holds_refs() || is_root_name(file)
 }
 
 impl<'a> LooseRefs<'a> {
-    pub fn read(git_dir: &'a dyn Files) -> Result<LooseRefs<'a>> {
+    pub(crate) fn read(git_dir: &'a dyn Files) -> Result<LooseRefs<'a>> {
         let stack = Stack::read(git_dir, Sections::RefsAndLogs)?;
         Ok(LooseRefs { git_dir, files: RefCell::new(stack.to_loose()), stack })
     }
 
     /// The names of its refs outside `refs/`, such as `HEAD` and `CHERRY_PICK_HEAD`.
-    pub fn root_names(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn root_names(&self) -> Vec<Vec<u8>> {
         self.files.borrow().0.keys().filter(|name| is_root_name(name)).cloned().collect()
     }
 
@@ -82,7 +82,7 @@ impl<'a> LooseRefs<'a> {
 
 /// Lets `edit` change the refs and reflogs of a git directory as loose files, whichever format it has. The edit may bring
 /// back annotated tags of `earlier`.
-pub fn edit_as_loose<T>(
+pub(crate) fn edit_as_loose<T>(
     git_dir: &dyn Draft,
     earlier: Option<&LooseRefs<'_>>,
     edit: impl FnOnce(&dyn Draft) -> Result<T>,

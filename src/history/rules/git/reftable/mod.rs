@@ -24,11 +24,11 @@ use std::collections::BTreeMap;
 use nexus_git_syntax::config_value;
 use nexus_kernel::{Error, Result};
 
-pub use self::loose::{LooseRefs, edit_as_loose, is_shown_as_file};
+pub(crate) use self::loose::{LooseRefs, edit_as_loose, is_shown_as_file};
 use self::record::{LogKey, Records};
 use crate::rules::{Files, MAX_TEXT_BYTES, MemoryFiles, path};
 
-pub const DIR: &[u8] = b"reftable";
+pub(crate) const DIR: &[u8] = b"reftable";
 pub const LIST: &[u8] = b"reftable/tables.list";
 pub const MAX_LIST_BYTES: u64 = 1 << 20;
 /// The most that the tables of one stack may have, and the most memory that their records may take.
@@ -37,7 +37,7 @@ pub const MAX_STACK_BYTES: u64 = 256 << 20;
 const READ_ATTEMPTS: usize = 8;
 
 /// Whether a git directory keeps its refs in a reftable. Fails with [`Error::NotSupported`] for an unknown format.
-pub fn is_used_by(git_dir: &dyn Files) -> Result<bool> {
+pub(crate) fn is_used_by(git_dir: &dyn Files) -> Result<bool> {
     // Git goes by the setting alone, whatever files a run has added. A linked worktree has no settings of its own.
     let Some(config) = git_dir.content(b"config", MAX_TEXT_BYTES)? else { return git_dir.exists(LIST) };
     match config_value(&config, "extensions", "refstorage").as_deref() {
@@ -48,7 +48,7 @@ pub fn is_used_by(git_dir: &dyn Files) -> Result<bool> {
 }
 
 /// Whether the files for loose refs are only placeholders. This also holds for a part of a git directory without its tables.
-pub fn has_placeholders(git_dir: &dyn Files) -> Result<bool> {
+pub(super) fn has_placeholders(git_dir: &dyn Files) -> Result<bool> {
     const HEAD_PLACEHOLDER: &[u8] = b"ref: refs/heads/.invalid\n";
     let is_of_that_size = git_dir.size_of(b"HEAD")? == Some(HEAD_PLACEHOLDER.len() as u64);
     Ok(is_used_by(git_dir)?
@@ -128,7 +128,7 @@ impl Stack {
     }
 
     /// The values of all refs, as loose ones have them. That includes `HEAD` and git's other refs outside `refs/`.
-    pub fn refs(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
+    pub(super) fn refs(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         self.records.refs.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))).collect()
     }
 
@@ -159,7 +159,7 @@ impl Stack {
     }
 
     /// Returns the files that give some refs these values, in the order in which they have to be written.
-    pub fn set_refs(&self, values: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> Result<[NewFile; 2]> {
+    pub(crate) fn set_refs(&self, values: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> Result<[NewFile; 2]> {
         let refs = values.into_iter().map(|(name, value)| (name, Some(value))).collect();
         self.append(&Records { refs, ..Records::default() })
     }

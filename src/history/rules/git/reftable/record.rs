@@ -2,30 +2,30 @@
 
 use std::collections::BTreeMap;
 
-pub const MAGIC: &[u8] = b"REFT";
-pub const REF_BLOCK: u8 = b'r';
-pub const LOG_BLOCK: u8 = b'g';
+pub(super) const MAGIC: &[u8] = b"REFT";
+pub(super) const REF_BLOCK: u8 = b'r';
+pub(super) const LOG_BLOCK: u8 = b'g';
 /// A block begins with its type and its length.
-pub const BLOCK_HEADER_BYTES: usize = 4;
-pub const SHA1_BYTES: usize = 20;
-pub const SHA256_BYTES: usize = 32;
+pub(super) const BLOCK_HEADER_BYTES: usize = 4;
+pub(super) const SHA1_BYTES: usize = 20;
+pub(super) const SHA256_BYTES: usize = 32;
 
 /// The types of a record. A log entry has the second.
-pub const DELETION: u64 = 0;
-pub const ONE_ID: u64 = 1;
-pub const PEELED_ID: u64 = 2;
-pub const SYMBOLIC: u64 = 3;
+pub(super) const DELETION: u64 = 0;
+pub(super) const ONE_ID: u64 = 1;
+pub(super) const PEELED_ID: u64 = 2;
+pub(super) const SYMBOLIC: u64 = 3;
 
 /// `None` deletes what an older table has under the same key.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct Records {
+pub(crate) struct Records {
     /// A value is an object id in hexadecimal, or `ref: NAME`.
     pub refs: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     pub logs: BTreeMap<LogKey, Option<LogEntry>>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct LogKey {
+pub(crate) struct LogKey {
     pub name: Vec<u8>,
     /// Counts the transactions of the stack.
     pub update_index: u64,
@@ -33,11 +33,11 @@ pub struct LogKey {
 
 impl LogKey {
     /// Sorts the newest entry of a ref first.
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
         [&self.name[..], &[0], &(!self.update_index).to_be_bytes()].concat()
     }
 
-    pub fn from_bytes(key: &[u8]) -> Option<LogKey> {
+    pub(super) fn from_bytes(key: &[u8]) -> Option<LogKey> {
         let (name, index) = key.split_last_chunk()?;
         Some(LogKey { name: name.strip_suffix(&[0])?.to_vec(), update_index: !u64::from_be_bytes(*index) })
     }
@@ -45,7 +45,7 @@ impl LogKey {
 
 /// One move of a ref.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LogEntry {
+pub(crate) struct LogEntry {
     /// Both ids are in hexadecimal.
     pub old_id: Vec<u8>,
     pub new_id: Vec<u8>,
@@ -59,7 +59,7 @@ pub struct LogEntry {
 
 impl LogEntry {
     /// Returns its line in a loose reflog. Git marks an empty reflog by an entry without ids, which has no line.
-    pub fn to_line(&self) -> Vec<u8> {
+    pub(super) fn to_line(&self) -> Vec<u8> {
         if self.old_id.iter().chain(&self.new_id).all(|digit| *digit == b'0') {
             return Vec::new();
         }
@@ -72,7 +72,7 @@ impl LogEntry {
         line
     }
 
-    pub fn from_line(line: &[u8]) -> Option<LogEntry> {
+    pub(super) fn from_line(line: &[u8]) -> Option<LogEntry> {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let (head, message) = split_once(line, b'\t').unwrap_or((line, b""));
         let (old_id, rest) = split_once(head, b' ')?;
@@ -97,7 +97,7 @@ fn split_once(text: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
     Some((text.get(..at)?, text.get(at + 1..)?))
 }
 
-pub fn crc32(bytes: &[u8]) -> u32 {
+pub(super) fn crc32(bytes: &[u8]) -> u32 {
     let mut crc = flate2::Crc::new();
     crc.update(bytes);
     crc.sum()

@@ -14,7 +14,7 @@ use crate::model::{Inode, InodeFlags, Name};
 use crate::ports::zone::Zone;
 
 /// Fails if the state machine would refuse the patch.
-pub fn check(zone: &dyn Zone, files: &Files<'_>, step: Step<'_>) -> Result<()> {
+pub(super) fn check(zone: &dyn Zone, files: &Files<'_>, step: Step<'_>) -> Result<()> {
     for (ino, ctime) in &files.patch.expect {
         step()?;
         zone.inode(*ino)?.filter(|inode| inode.ctime == *ctime).ok_or(Error::Conflict)?;

@@ -14,19 +14,19 @@ use crate::ports::zone::Zone;
 const BYTES_PER_WEIGHT: usize = 64;
 
 /// Estimates the work of adding or removing a name.
-pub fn name_weight(name: &PatchName) -> usize {
+pub(super) fn name_weight(name: &PatchName) -> usize {
     1 + name.name.len() / BYTES_PER_WEIGHT
 }
 
 /// Estimates the work of creating or updating an inode.
-pub fn inode_weight(inode: &PatchInode) -> usize {
+pub(super) fn inode_weight(inode: &PatchInode) -> usize {
     let xattrs = inode.xattrs.iter().flatten().map(|(name, value)| 1 + (name.len() + value.len()) / BYTES_PER_WEIGHT);
     let target = inode.target.as_ref().map_or(0, |target| target.len() / BYTES_PER_WEIGHT);
     2 + xattrs.sum::<usize>() + target + inode.content.as_ref().map_or(0, Vec::len)
 }
 
 /// Everything that a patch does to one file.
-pub struct File<'a> {
+pub(crate) struct File<'a> {
     pub ino: Ino,
     pub unlinks: SmallVec<&'a PatchName, 1>,
     pub change: Option<&'a PatchInode>,
@@ -34,24 +34,24 @@ pub struct File<'a> {
 }
 
 impl File<'_> {
-    pub fn is_new(&self) -> bool {
+    pub(super) fn is_new(&self) -> bool {
         self.change.is_some_and(|change| change.is_new)
     }
 
-    pub fn weight(&self) -> usize {
+    pub(super) fn weight(&self) -> usize {
         let names = self.unlinks.iter().chain(&self.links).map(|name| name_weight(name));
         names.sum::<usize>() + self.change.map_or(0, inode_weight)
     }
 }
 
 /// The files of a patch, by ascending inode number.
-pub struct Files<'a> {
+pub(crate) struct Files<'a> {
     pub patch: &'a Patch,
     pub all: Vec<File<'a>>,
 }
 
 impl<'a> Files<'a> {
-    pub fn of(patch: &'a Patch) -> Result<Files<'a>> {
+    pub(super) fn of(patch: &'a Patch) -> Result<Files<'a>> {
         let named = patch.unlink.iter().chain(&patch.link).map(|name| name.ino);
         let mut numbers: Vec<_> = named.chain(patch.inodes.iter().map(|inode| inode.ino)).collect();
         numbers.sort_unstable();
@@ -73,11 +73,11 @@ impl<'a> Files<'a> {
     }
 
     /// Returns a file's index in [`Files::all`].
-    pub fn index_of(&self, ino: Ino) -> Option<usize> {
+    pub(super) fn index_of(&self, ino: Ino) -> Option<usize> {
         self.all.binary_search_by_key(&ino, |file| file.ino).ok()
     }
 
-    pub fn get(&self, ino: Ino) -> Option<&File<'a>> {
+    pub(super) fn get(&self, ino: Ino) -> Option<&File<'a>> {
         self.all.get(self.index_of(ino)?)
     }
 
@@ -85,17 +85,17 @@ impl<'a> Files<'a> {
         self.index_of(ino).and_then(|index| self.all.get_mut(index)).ok_or(Error::Invalid)
     }
 
-    pub fn is_new(&self, ino: Ino) -> bool {
+    pub(super) fn is_new(&self, ino: Ino) -> bool {
         self.get(ino).is_some_and(File::is_new)
     }
 
     /// Returns the directories whose entries change.
-    pub fn parents(&self) -> HashSet<Ino> {
+    pub(super) fn parents(&self) -> HashSet<Ino> {
         self.patch.unlink.iter().chain(&self.patch.link).map(|name| name.parent).collect()
     }
 
     /// Returns the parent that a directory has after the patch. The root is its own parent.
-    pub fn final_parent(&self, zone: &dyn Zone, dir: Ino) -> Result<Ino> {
+    pub(super) fn final_parent(&self, zone: &dyn Zone, dir: Ino) -> Result<Ino> {
         match self.get(dir).and_then(|file| file.links.first()) {
             Some(link) => Ok(link.parent),
             None => Ok(existing(zone, dir)?.parent),
@@ -104,6 +104,6 @@ impl<'a> Files<'a> {
 }
 
 /// Returns an inode that the patch expects to exist and to have a name.
-pub fn existing(zone: &dyn Zone, ino: Ino) -> Result<Inode> {
+pub(super) fn existing(zone: &dyn Zone, ino: Ino) -> Result<Inode> {
     zone.inode(ino)?.filter(|inode| inode.nlink > 0).ok_or(Error::Conflict)
 }

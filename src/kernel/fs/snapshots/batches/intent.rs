@@ -28,7 +28,7 @@ const PART_BYTES: usize = 128 << 10;
 const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
 
 /// A patch that has committed.
-pub struct Intent<'a> {
+pub(crate) struct Intent<'a> {
     zone: &'a dyn Zone,
     /// The key of the cursor.
     key: String,
@@ -36,7 +36,7 @@ pub struct Intent<'a> {
 
 impl<'a> Intent<'a> {
     /// Stores the batches of `whole`, and commits: takes its snapshot and completes its job.
-    pub fn commit(
+    pub(super) fn commit(
         zone: &'a dyn Zone,
         whole: &Patch,
         batches: impl Iterator<Item = Result<Patch>>,
@@ -73,7 +73,7 @@ impl<'a> Intent<'a> {
 
     /// Applies the remaining batches. A full disk only delays that, since the tree must not be used half changed, and
     /// files outside it can be deleted meanwhile.
-    pub fn finish_waiting_for_space(&self, advance: &mut dyn FnMut(usize)) -> Result<()> {
+    pub(super) fn finish_waiting_for_space(&self, advance: &mut dyn FnMut(usize)) -> Result<()> {
         loop {
             match self.finish(advance) {
                 Err(Error::NoSpace | Error::QuotaExceeded) => std::thread::sleep(NO_SPACE_PAUSE),

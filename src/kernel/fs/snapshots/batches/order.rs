@@ -20,7 +20,7 @@ use crate::model::Protection;
 use crate::ports::zone::Zone;
 
 /// A part of a patch.
-pub enum Batch<'a, 'p> {
+pub(crate) enum Batch<'a, 'p> {
     /// The names and inodes of files, without the final attributes of the directories that stay.
     Files(Vec<&'a File<'p>>),
     /// The final attributes of directories.
@@ -29,7 +29,7 @@ pub enum Batch<'a, 'p> {
 
 impl Batch<'_, '_> {
     /// Returns the batch as a patch, which has none of the preconditions of `whole`.
-    pub fn to_patch(&self, whole: &Patch) -> Patch {
+    pub(super) fn to_patch(&self, whole: &Patch) -> Patch {
         let mut patch =
             Patch { staging: whole.staging, now: whole.now, reason: whole.reason.clone(), ..Patch::default() };
         match self {
@@ -64,7 +64,7 @@ fn final_attributes<'a>(file: &File<'a>) -> Option<&'a PatchInode> {
 }
 
 /// Returns the batches of a patch that fits the zone, in the order in which they have to be applied.
-pub fn batches<'a, 'p>(zone: &dyn Zone, files: &'a Files<'p>, max_weight: usize) -> Result<Vec<Batch<'a, 'p>>> {
+pub(super) fn batches<'a, 'p>(zone: &dyn Zone, files: &'a Files<'p>, max_weight: usize) -> Result<Vec<Batch<'a, 'p>>> {
     let mut edges = dependencies(zone, files)?;
     edges.sort_unstable();
     let mut blockers = vec![0usize; files.all.len()];

@@ -15,14 +15,14 @@ use crate::query::quota::{QuotaDirs, quota};
 
 /// The result of a check that did not fail.
 #[derive(PartialEq, Eq)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     Fits,
     /// A directory moves into or out of a quota with all that it holds, which only the state machine accounts for.
     Unknown,
 }
 
 /// Fails with `QuotaExceeded` if the patch would grow beyond a quota.
-pub fn check(zone: &dyn Zone, files: &Files<'_>, step: Step<'_>) -> Result<Verdict> {
+pub(super) fn check(zone: &dyn Zone, files: &Files<'_>, step: Step<'_>) -> Result<Verdict> {
     let Some(dirs) = read(zone, QuotaDirs::read)? else { return Ok(Verdict::Fits) };
     let parent_now = |dir| Ok(existing(zone, dir)?.parent);
     let final_parent = |dir| files.final_parent(zone, dir);

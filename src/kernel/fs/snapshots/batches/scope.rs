@@ -12,7 +12,7 @@ use crate::query::history::read;
 use crate::query::names::names_of;
 
 /// Returns the directory to lock. Fails with `Conflict` if the patch's snapshot would not cover it.
-pub fn lowest_directory(zone: &dyn Zone, files: &Files<'_>, step: Step<'_>) -> Result<Ino> {
+pub(super) fn lowest_directory(zone: &dyn Zone, files: &Files<'_>, step: Step<'_>) -> Result<Ino> {
     let mut common = CommonAncestor::new(zone);
     for dir in files.parents().into_iter().filter(|dir| !files.is_new(*dir)) {
         step()?;

@@ -3,7 +3,7 @@
 use super::*;
 
 fn collect(volume: &Volume) -> Result<()> {
-    let config = nexus_content::ReclaimConfig { drop_grace_ms: 0, ..crate::cloud::reclaim_config() };
+    let config = nexus_content::ReclaimConfig { drop_grace_ms: 0, ..crate::volume::tuning::reclaim_config() };
     volume.engine.reclaimer(config).collect_all().map(drop)
 }
 

@@ -15,11 +15,11 @@ const CHILD: &str = "NEXUS_TEST_SNAPSHOT_CHILD";
 const REQUEST: &str = "snapshot\0";
 
 /// Takes snapshots for the test that it was passed to.
-pub struct Snapshots(());
+pub(crate) struct Snapshots(());
 
 impl Snapshots {
     /// Copies `from` to `to` while every thread of this process is stopped.
-    pub fn copy(&self, from: &Path, to: &Path) {
+    pub(super) fn copy(&self, from: &Path, to: &Path) {
         let request = format!("{REQUEST}{}\0{}\n", from.display(), to.display());
         std::io::stderr().write_all(request.as_bytes()).unwrap();
         let mut reply = String::new();
@@ -29,7 +29,7 @@ impl Snapshots {
 }
 
 /// Runs `body`, which must be the whole of the calling test, in a child process.
-pub fn with_snapshots(body: impl FnOnce(&Snapshots)) {
+pub(super) fn with_snapshots(body: impl FnOnce(&Snapshots)) {
     if std::env::var_os(CHILD).is_some() {
         return body(&Snapshots(()));
     }

@@ -9,12 +9,13 @@ use nexus_kernel::model::FsyncLevel;
 
 use super::*;
 use crate::Volume;
-use crate::backup::{KeepPolicy, Restored, restore};
+use crate::backup::{KeepPolicy, restore};
 use crate::config::StoreLimits;
 use crate::config::{BackupTimes, ByteSize, Config, Environment, Settings, StoreLocation};
 use crate::config::{Codec, KeySource, parse_compression};
 use crate::data_dir::DataDir;
 use crate::error::Error as VolumeError;
+use crate::volume::restore::Restored;
 
 mod completeness;
 mod damage;
@@ -146,8 +147,9 @@ fn assert_restorable(fixture: &Fixture) {
     remove(&volume, "deleted");
     volume.sync().unwrap();
     let before = fixture.objects();
-    let collector =
-        volume.engine.reclaimer(nexus_content::ReclaimConfig { drop_grace_ms: 0, ..crate::cloud::reclaim_config() });
+    let collector = volume
+        .engine
+        .reclaimer(nexus_content::ReclaimConfig { drop_grace_ms: 0, ..crate::volume::tuning::reclaim_config() });
     for _ in 0..5 {
         collector.collect_all().unwrap();
     }

@@ -34,17 +34,17 @@ pub(in crate::volume::zones) struct PinProgress {
 
 impl PinProgress {
     /// Counts the progress as behind until a pass that begins after this call has ended.
-    pub fn request_check(&mut self) {
+    pub(crate) fn request_check(&mut self) {
         self.requested += 1;
     }
 
     /// Whether a requested check has not ended, so that content may be missing without a known shortfall.
-    pub fn is_behind(&self) -> bool {
+    pub(crate) fn is_behind(&self) -> bool {
         self.answered < self.requested
     }
 
     /// Whether pinned content is missing, or may be.
-    pub fn is_incomplete(&self) -> bool {
+    pub(crate) fn is_incomplete(&self) -> bool {
         self.shortfall.is_some() || self.is_behind()
     }
 }
@@ -74,18 +74,18 @@ pub(in crate::volume::zones::offline) struct PinFollower {
 }
 
 impl PinFollower {
-    pub fn new(engine: Arc<Engine>, shared: Arc<SharedContent>, joined: Arc<JoinedZone>) -> PinFollower {
+    pub(crate) fn new(engine: Arc<Engine>, shared: Arc<SharedContent>, joined: Arc<JoinedZone>) -> PinFollower {
         PinFollower { engine, shared, joined, pass: None, scope: Scope::default(), requested: 0, retry_at: None }
     }
 
     /// Whether a pass is in progress, or is to be repeated.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.pass.is_some() || self.retry_at.is_some()
     }
 
     /// Does a bounded amount of work, and none while the result of the last pass holds. Each pass ends by updating
     /// `progress`.
-    pub fn tick(&mut self, progress: &Mutex<PinProgress>) {
+    pub(crate) fn tick(&mut self, progress: &Mutex<PinProgress>) {
         let before = progress.lock().clone();
         let mut pass = match self.resume_or_begin(&before) {
             Ok(Some(pass)) => pass,

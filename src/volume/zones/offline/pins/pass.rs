@@ -78,7 +78,7 @@ pub(super) struct Pass {
 }
 
 impl Pass {
-    pub fn new(zone: &dyn Zone, pins: &Pins, task: Task) -> Result<Pass> {
+    pub(crate) fn new(zone: &dyn Zone, pins: &Pins, task: Task) -> Result<Pass> {
         let mut pass = Pass { task, ..Pass::default() };
         for pin in pins {
             match find(zone, as_path(pin))? {
@@ -91,7 +91,7 @@ impl Pass {
     }
 
     /// Does one step. Returns false if there was none left.
-    pub fn step(&mut self, engine: &Engine, shared: &SharedContent, joined: &JoinedZone) -> bool {
+    pub(super) fn step(&mut self, engine: &Engine, shared: &SharedContent, joined: &JoinedZone) -> bool {
         let zone = joined.served();
         let stepped = match self.pending.pop() {
             Some(Work::List(dir, from)) => self.list(&*zone, dir, from),
@@ -112,7 +112,7 @@ impl Pass {
     }
 
     /// Returns the blobs that hold the files' content, and fetches nothing.
-    pub fn blobs(mut self, engine: &Engine, zone: &dyn Zone) -> Result<BTreeSet<BlobId>> {
+    pub(super) fn blobs(mut self, engine: &Engine, zone: &dyn Zone) -> Result<BTreeSet<BlobId>> {
         let mut found = BTreeSet::new();
         while let Some(work) = self.pending.pop() {
             match work {

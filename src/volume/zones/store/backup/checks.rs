@@ -22,7 +22,7 @@ use crate::volume::health::Condition;
 const KEYS: Single<BTreeSet<KeyId>> = Single::at("store/keys");
 
 /// Checks the chains in the current store. If the newest is broken, says why, and has a full backup made.
-pub fn check_chains(store: &ZoneStore, depth: Depth) -> Result<Option<String>> {
+pub(crate) fn check_chains(store: &ZoneStore, depth: Depth) -> Result<Option<String>> {
     let generation = store.setting()?.current.generation;
     let depth = if store.is_maintainer()? && check_keys(store, generation)? { Depth::AllChains } else { depth };
     let history = History::read(store, u64::MAX)?;
@@ -95,7 +95,7 @@ fn check_keys(store: &ZoneStore, generation: Generation) -> Result<bool> {
 }
 
 /// Fails if the newest backup cannot be restored, or needs a key that is gone.
-pub fn require_restorable(store: &ZoneStore) -> Result<()> {
+pub(crate) fn require_restorable(store: &ZoneStore) -> Result<()> {
     if history::findings(store)?.losses.is_empty() {
         return Ok(());
     }
@@ -105,7 +105,7 @@ pub fn require_restorable(store: &ZoneStore) -> Result<()> {
 }
 
 /// The objects in the current store that only backups may need, each with the last of those.
-pub fn retired_objects(store: &ZoneStore) -> Result<BTreeMap<BlobId, u64>> {
+pub(crate) fn retired_objects(store: &ZoneStore) -> Result<BTreeMap<BlobId, u64>> {
     let generation = store.setting()?.current.generation;
     let mut retired = BTreeMap::new();
     RETIRED.for_each(store.zone(), |id, object| retired.extend([(BlobId(id), object.last_backup)]))?;
@@ -114,13 +114,13 @@ pub fn retired_objects(store: &ZoneStore) -> Result<BTreeMap<BlobId, u64>> {
 }
 
 /// Those objects, for a scrub.
-pub fn retired_blobs(store: &ZoneStore) -> Result<Vec<StoredBlob>> {
+pub(crate) fn retired_blobs(store: &ZoneStore) -> Result<Vec<StoredBlob>> {
     let blob = |id| Some(StoredBlob { id, len: store.object(id).ok()?.len, is_remote: true });
     Ok(retired_objects(store)?.into_keys().filter_map(blob).collect())
 }
 
 /// Compares the `retired` objects with a listing that is newer, and takes over the known damage of the live ones.
-pub fn note_listing(
+pub(crate) fn note_listing(
     store: &ZoneStore,
     retired: &BTreeMap<BlobId, u64>,
     is_listed: impl Fn(BlobId) -> bool,
@@ -132,7 +132,7 @@ pub fn note_listing(
 }
 
 /// Takes over the damage that members have recorded in the objects of the live files.
-pub fn note_live_damage(store: &ZoneStore) -> Result<()> {
+pub(crate) fn note_live_damage(store: &ZoneStore) -> Result<()> {
     let mut damaged = BTreeMap::new();
     DAMAGED.for_each(store.zone(), |id, ranges| damaged.extend([(BlobId(id), ranges)]))?;
     if damaged.is_empty() && history::findings(store)?.losses.is_empty() {
@@ -165,7 +165,7 @@ pub fn note_live_damage(store: &ZoneStore) -> Result<()> {
 }
 
 /// Reads an object if it is retired, and records the result. Returns whether it is.
-pub fn scrub_retired(store: &ZoneStore, id: BlobId) -> Result<bool> {
+pub(crate) fn scrub_retired(store: &ZoneStore, id: BlobId) -> Result<bool> {
     let Some(retired) = store.read(|state| RETIRED.get(state, id.0))? else { return Ok(false) };
     let object = store.object(id)?;
     let flaw = match verify::download(store, object.generation, id, &object) {
@@ -190,7 +190,7 @@ fn update(store: &ZoneStore, change: impl Fn(&mut Findings, &Retention)) -> Resu
 }
 
 /// Describes what earlier backups have lost.
-pub fn earlier_loss(store: &ZoneStore) -> Result<Option<String>> {
+pub(crate) fn earlier_loss(store: &ZoneStore) -> Result<Option<String>> {
     if history::findings(store)?.losses.is_empty() {
         return Ok(None);
     }
@@ -199,7 +199,7 @@ pub fn earlier_loss(store: &ZoneStore) -> Result<Option<String>> {
 }
 
 /// What the findings mean for `status`.
-pub fn conditions(store: &ZoneStore) -> Result<Vec<Condition>> {
+pub(crate) fn conditions(store: &ZoneStore) -> Result<Vec<Condition>> {
     if history::findings(store)? == Findings::default() {
         return Ok(Vec::new());
     }

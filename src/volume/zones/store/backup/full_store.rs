@@ -20,7 +20,7 @@ use crate::volume::backup::repository::write_file;
 use crate::volume::backup::retention::{Retention, Retired};
 
 /// If this member has found the store full, expires backups and deletes what only they needed. Returns the bytes of that.
-pub fn free(store: &ZoneStore, expiry: Expiry) -> Result<u64> {
+pub(crate) fn free(store: &ZoneStore, expiry: Expiry) -> Result<u64> {
     if !access::observed(store)?.is_full {
         return Ok(0);
     }

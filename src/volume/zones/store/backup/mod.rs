@@ -11,8 +11,8 @@
 //! Had the member crashed instead, 100 would have stayed begun. No backup builds on such an *abandoned* one, so the
 //! next is full.
 
-pub mod checks;
-pub mod full_store;
+pub(super) mod checks;
+pub(super) mod full_store;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufReader;
@@ -46,12 +46,12 @@ const MAX_PENDING_BYTES: u64 = 4 << 30;
 const MAX_DELAY_INTERVALS: u64 = 5;
 
 /// The least time between two backups that nobody has asked for.
-pub fn interval() -> Duration {
+fn interval() -> Duration {
     or_tiny(Duration::from_secs(60), Duration::from_secs(1))
 }
 
 /// This node's latest backups, on which its next one can build.
-pub struct Chain {
+pub(crate) struct Chain {
     last: u64,
     generation: Generation,
     key: Option<KeyId>,
@@ -61,7 +61,7 @@ pub struct Chain {
 }
 
 /// The number of the newest backup in the current store.
-pub fn newest(store: &ZoneStore) -> Result<Option<u64>> {
+pub(super) fn newest(store: &ZoneStore) -> Result<Option<u64>> {
     let current = store.setting()?.current.generation;
     store.read(|state| {
         BACKUPS.last(
@@ -73,7 +73,7 @@ pub fn newest(store: &ZoneStore) -> Result<Option<u64>> {
 }
 
 /// The bytes that a backup lacks.
-pub fn missing_bytes(store: &ZoneStore, number: u64) -> Result<u64> {
+pub(super) fn missing_bytes(store: &ZoneStore, number: u64) -> Result<u64> {
     match store.read(|state| BACKUPS.get(state, number))? {
         Some(Backup::Stored { missing_bytes, .. }) => Ok(missing_bytes),
         _ => Ok(0),
@@ -81,7 +81,7 @@ pub fn missing_bytes(store: &ZoneStore, number: u64) -> Result<u64> {
 }
 
 /// Whether the newest backup has all of the zone as it is.
-pub fn is_current(store: &ZoneStore) -> Result<bool> {
+pub(super) fn is_current(store: &ZoneStore) -> Result<bool> {
     store.read(|state| {
         let last = BACKUPS.get(state, records::last_backup(state)?)?;
         Ok(CHANGED.get(state)?.is_none() && matches!(last, Some(Backup::Stored { missing_bytes: 0, .. })))
@@ -89,19 +89,19 @@ pub fn is_current(store: &ZoneStore) -> Result<bool> {
 }
 
 /// Whether a member waits for a backup.
-pub fn is_wanted(store: &ZoneStore) -> Result<bool> {
+pub(super) fn is_wanted(store: &ZoneStore) -> Result<bool> {
     let Some(after) = store.read(|state| BACKUP_WANTED.get(state))? else { return Ok(false) };
     Ok(newest(store)?.is_none_or(|number| number <= after))
 }
 
 /// Asks the maintainer for a backup. Returns a number that is lower than that of any backup which begins from now on.
-pub fn request(store: &ZoneStore) -> Result<u64> {
+pub(super) fn request(store: &ZoneStore) -> Result<u64> {
     let last = store.read(records::last_backup)?;
     store.update(&BACKUP_WANTED, |wanted| Ok(last.max(wanted.unwrap_or(0))))
 }
 
 /// Whether it is time for a routine backup.
-pub fn is_due(store: &ZoneStore) -> Result<bool> {
+pub(super) fn is_due(store: &ZoneStore) -> Result<bool> {
     let last = store.read(records::last_backup)?;
     if store.read(|state| CHANGED.get(state))?.is_none() && newest(store)? == Some(last) {
         if store.read(|state| RETIRED.last(state, u64::MAX, |_| true))?.is_none() {
@@ -138,7 +138,7 @@ fn details(store: &ZoneStore, moment: Moment, missing_bytes: u64) -> Result<Deta
 }
 
 /// Makes a backup. Returns `false` if it has to be tried again, because of what other members did meanwhile.
-pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
+pub(super) fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
     // This comes before the backup begins, so that it does not count as needing the objects that are dead already.
     collect::retire_dead(store)?;
     let moment = history::now(store)?;

@@ -20,7 +20,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(60);
 const MIN_OBJECT_BYTES: u64 = 256 << 10;
 
 #[derive(Default)]
-pub struct FullStoreBackoff(Mutex<State>);
+pub(crate) struct FullStoreBackoff(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -38,7 +38,7 @@ struct Pause {
 
 impl FullStoreBackoff {
     /// Repeats the last refusal during a pause.
-    pub fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         match &self.0.lock().pause {
             Some(pause) if Instant::now() < pause.end => Err(pause.refusal.clone()),
             _ => Ok(()),
@@ -46,11 +46,11 @@ impl FullStoreBackoff {
     }
 
     /// The largest object to try next.
-    pub fn next_object_bytes(&self) -> u64 {
+    pub(super) fn next_object_bytes(&self) -> u64 {
         self.0.lock().reduced_bytes.unwrap_or_else(object_bytes)
     }
 
-    pub fn note_refusal(&self, refused_bytes: u64, refusal: &Error) {
+    pub(super) fn note_refusal(&self, refused_bytes: u64, refusal: &Error) {
         let mut state = self.0.lock();
         let now = Instant::now();
         let first = *state.first_refusal.get_or_insert(now);
@@ -59,14 +59,14 @@ impl FullStoreBackoff {
         state.reduced_bytes = Some(state.reduced_bytes.map_or(half, |earlier| earlier.min(half)));
     }
 
-    pub fn note_success(&self) {
+    pub(super) fn note_success(&self) {
         let mut state = self.0.lock();
         let doubled = state.reduced_bytes.map(|bytes| bytes * 2).filter(|bytes| *bytes < object_bytes());
         *state = State { reduced_bytes: doubled, first_refusal: None, pause: None };
     }
 
     /// Ends the pause, because there may be room now, or a user waits.
-    pub fn end_pause(&self) {
+    pub(crate) fn end_pause(&self) {
         let mut state = self.0.lock();
         state.first_refusal = None;
         state.pause = None;

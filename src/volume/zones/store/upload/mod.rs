@@ -54,7 +54,7 @@ const SLOW_UPLOAD: Duration = Duration::from_secs(20);
 const FAST_UPLOAD: Duration = Duration::from_secs(4);
 
 /// The length of a full object.
-pub fn object_bytes() -> u64 {
+pub(super) fn object_bytes() -> u64 {
     or_tiny(MAX_OBJECT_BYTES, 256 << 10)
 }
 
@@ -65,7 +65,7 @@ fn fill_time() -> Duration {
 
 /// This node's uploads to one zone's store.
 #[derive(Default)]
-pub struct Uploads {
+pub(crate) struct Uploads {
     /// Held while members' blobs are uploaded, so that this node sends no byte twice.
     pub exclusive: Mutex<()>,
     /// The bytes that compaction has copied.
@@ -83,19 +83,19 @@ pub struct Uploads {
 
 impl Uploads {
     /// The blobs and objects of which an upload could not read all a moment ago.
-    pub fn unreadable_blobs(&self) -> Vec<BlobId> {
+    pub(super) fn unreadable_blobs(&self) -> Vec<BlobId> {
         let unreadable = self.unreadable.lock();
         unreadable.iter().filter(|(_, since)| since.elapsed() < UNREADABLE_DELAY).map(|(id, _)| *id).collect()
     }
 
     /// Makes the next round upload everything, even if that fills no object.
-    pub fn hurry(&self) {
+    pub(super) fn hurry(&self) {
         self.is_hurried.store(true, Ordering::Relaxed);
     }
 }
 
 /// Extents to be moved out of a blob.
-pub struct Batch {
+pub(crate) struct Batch {
     pub blob: BlobId,
     pub extents: Vec<BlobExtent>,
 }
@@ -115,7 +115,7 @@ struct Pack<'a> {
 
 /// Uploads some of what this node is responsible for: its own content and, on the maintainer, that of the members who
 /// cannot. Returns whether anything was due.
-pub fn round(store: &ZoneStore) -> Result<bool> {
+pub(super) fn round(store: &ZoneStore) -> Result<bool> {
     let uploads = &store.uploads;
     let _exclusive = uploads.exclusive.lock();
     let is_maintainer = store.is_maintainer()?;
@@ -161,7 +161,7 @@ fn in_turn(pending: &BTreeMap<BlobId, u64>) -> Vec<BlobId> {
 }
 
 /// Lists the extents in as many of `blobs` as one round takes.
-pub fn batches_of(store: &ZoneStore, blobs: Vec<BlobId>) -> Result<Vec<Batch>> {
+pub(super) fn batches_of(store: &ZoneStore, blobs: Vec<BlobId>) -> Result<Vec<Batch>> {
     /// The files of this many blobs are read once for all of them.
     const LISTED_TOGETHER: usize = 16;
     let mut batches = Vec::new();
@@ -188,7 +188,7 @@ pub fn batches_of(store: &ZoneStore, blobs: Vec<BlobId>) -> Result<Vec<Batch>> {
 }
 
 /// Moves the extents into new objects. Those that cannot be read stay where they are.
-pub fn move_all(store: &ZoneStore, batches: &[Batch]) -> Result<()> {
+pub(super) fn move_all(store: &ZoneStore, batches: &[Batch]) -> Result<()> {
     upload_all(store, &plan(batches, store.uploads.backoff.next_object_bytes()))
 }
 
@@ -204,7 +204,7 @@ fn upload_all(store: &ZoneStore, mut packs: &[Pack<'_>]) -> Result<()> {
 }
 
 /// Moves the live content of objects into new ones, and counts it as copied.
-pub fn compact(store: &ZoneStore, objects: Vec<BlobId>) -> Result<()> {
+pub(super) fn compact(store: &ZoneStore, objects: Vec<BlobId>) -> Result<()> {
     let batches = batches_of(store, objects)?;
     move_all(store, &batches)?;
     let bytes: u64 = plan(&batches, object_bytes()).iter().map(|pack| pack.bytes).sum();
@@ -214,7 +214,11 @@ pub fn compact(store: &ZoneStore, objects: Vec<BlobId>) -> Result<()> {
 
 /// Calls `send` for the items in parallel, but one at a time while the link is saturated. Uploads that share such a
 /// link stall each other until they all time out.
-pub fn send_each<T: Sync>(store: &ZoneStore, mut items: &[T], send: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+pub(super) fn send_each<T: Sync>(
+    store: &ZoneStore,
+    mut items: &[T],
+    send: impl Fn(&T) -> Result<()> + Sync,
+) -> Result<()> {
     while store.uploads.is_saturated.load(Ordering::Relaxed)
         && let Some((first, rest)) = items.split_at_checked(1)
     {
@@ -349,7 +353,7 @@ fn read_object(store: &ZoneStore, id: BlobId, ranges: &Ranges, visit: &mut dyn F
 ///
 /// On a slow link, no object may be finished for minutes, and those who wait may be on other machines. A request in
 /// which no bytes move times out by itself.
-pub fn with_heartbeat<T>(store: &ZoneStore, send: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(super) fn with_heartbeat<T>(store: &ZoneStore, send: impl FnOnce() -> Result<T>) -> Result<T> {
     let failures = &store.uploads.failures;
     let (sending, ended) = mpsc::channel::<()>();
     let beat = move || {
@@ -382,19 +386,19 @@ pub fn with_heartbeat<T>(store: &ZoneStore, send: impl FnOnce() -> Result<T>) ->
 }
 
 /// Follows the uploads of all members for somebody who waits.
-pub struct Progress {
+pub(crate) struct Progress {
     left_bytes: u64,
     heartbeat: Option<u64>,
     changed: Instant,
 }
 
 impl Progress {
-    pub fn start() -> Progress {
+    pub(super) fn start() -> Progress {
         Progress { left_bytes: 0, heartbeat: None, changed: Instant::now() }
     }
 
     /// The time since `left_bytes` last changed, or an upload was last known to go on.
-    pub fn stalled_for(&mut self, store: &ZoneStore, left_bytes: u64) -> Result<Duration> {
+    pub(super) fn stalled_for(&mut self, store: &ZoneStore, left_bytes: u64) -> Result<Duration> {
         let heartbeat = store.read(|state| HEARTBEAT.get(state))?;
         if left_bytes != self.left_bytes || heartbeat != self.heartbeat {
             *self = Progress { left_bytes, heartbeat, changed: Instant::now() };
@@ -447,7 +451,7 @@ fn next_id(store: &ZoneStore) -> Result<BlobId> {
 }
 
 /// Keeps all uploads that have begun from being recorded, and leaves `skipped` further ids unused.
-pub fn fence(store: &ZoneStore, skipped: u64) -> Result<()> {
+pub(super) fn fence(store: &ZoneStore, skipped: u64) -> Result<()> {
     let fenced = store.update(&OBJECT_IDS, |ids| {
         let next = BlobId(ids.map_or(store.ids.start, |ids| ids.next).0.saturating_add(skipped));
         Ok(ObjectIds { next, floor: next })

@@ -21,7 +21,7 @@ impl Ending {
     }
 
     /// Records that another member has removed this node.
-    pub fn note_removed(&self) {
+    pub(crate) fn note_removed(&self) {
         self.is_removed.store(true, Ordering::Release);
     }
 

@@ -17,21 +17,21 @@ pub(crate) struct Joining {
 
 impl Joining {
     /// The bytes of Raft snapshots that this node has received.
-    pub fn snapshot_bytes(&self) -> u64 {
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
         self.snapshot_bytes.load(Ordering::Relaxed)
     }
 
-    pub fn add_snapshot_bytes(&self, bytes: u64) {
+    pub(crate) fn add_snapshot_bytes(&self, bytes: u64) {
         self.snapshot_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Keeps the members that the reply to this node's join has listed.
-    pub fn set_members(&self, members: BTreeMap<MemberId, Member>) {
+    pub(crate) fn set_members(&self, members: BTreeMap<MemberId, Member>) {
         *self.members.lock() = Some(members);
     }
 
     /// Returns the members in the reply to the join, until those in the log include `me`, and then those.
-    pub fn known_members(&self, me: MemberId, logged: BTreeMap<MemberId, Member>) -> BTreeMap<MemberId, Member> {
+    pub(crate) fn known_members(&self, me: MemberId, logged: BTreeMap<MemberId, Member>) -> BTreeMap<MemberId, Member> {
         let mut at_join = self.members.lock();
         if logged.contains_key(&me) {
             *at_join = None;

@@ -397,7 +397,7 @@ impl JoinedZone {
     }
 
     /// Returns the replica count: how many nodes must hold each byte of content.
-    pub fn replicas(&self) -> u32 {
+    fn replicas(&self) -> u32 {
         u32::try_from(self.copies.replica_count()).unwrap_or(u32::MAX)
     }
 
@@ -438,7 +438,7 @@ impl JoinedZone {
     }
 
     /// Returns this node's certificate and key.
-    pub fn identity(&self) -> NodeIdentity {
+    pub(crate) fn identity(&self) -> NodeIdentity {
         self.links.identity()
     }
 

@@ -12,23 +12,23 @@ pub(super) struct Tasks {
 }
 
 impl Tasks {
-    pub fn new(runtime: Handle) -> Tasks {
+    pub(super) fn new(runtime: Handle) -> Tasks {
         Tasks { runtime, running: Mutex::default() }
     }
 
-    pub fn runtime(&self) -> &Handle {
+    pub(super) fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
     /// Starts tasks in order. They are boxed, because tokio compiles its task code again for each type of future.
-    pub fn spawn_all(&self, tasks: Vec<BoxFuture<'static, ()>>) {
+    pub(super) fn spawn_all(&self, tasks: Vec<BoxFuture<'static, ()>>) {
         let mut running = self.running.lock();
         for task in tasks {
             running.push(self.runtime.spawn(task));
         }
     }
 
-    pub fn abort_all(&self) {
+    pub(super) fn abort_all(&self) {
         for task in self.running.lock().drain(..) {
             task.abort();
         }

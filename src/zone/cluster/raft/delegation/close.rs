@@ -13,7 +13,7 @@ use crate::cluster::raft::outage_gate::OutageGate;
 use crate::cluster::raft::write_behind::WriteBehindBuffer;
 
 /// The write-behind buffer as the file system sees it. The buffer itself only passes writes on to the delegation.
-pub struct CommitOnClose {
+pub(crate) struct CommitOnClose {
     pub buffer: Arc<WriteBehindBuffer>,
     pub delegate: Arc<Delegate>,
     pub gate: Arc<OutageGate>,
@@ -24,12 +24,12 @@ impl CommitOnClose {
         &self.delegate.shared.writers
     }
 
-    pub fn has_rejected_writers(&self) -> bool {
+    pub(crate) fn has_rejected_writers(&self) -> bool {
         self.writers().has_rejected()
     }
 
     /// The handles that can write to a file.
-    pub fn writers_of(&self, ino: Ino) -> Vec<u64> {
+    pub(crate) fn writers_of(&self, ino: Ino) -> Vec<u64> {
         self.writers().handles(ino)
     }
 

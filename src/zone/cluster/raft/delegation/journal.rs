@@ -34,7 +34,7 @@ const HEADER_BYTES: usize = 40;
 
 /// One round of commands that an earlier process acknowledged.
 #[derive(Debug)]
-pub struct JournalRound {
+pub(crate) struct JournalRound {
     /// That process's session.
     pub session: u64,
     /// The round number.
@@ -48,14 +48,18 @@ pub struct JournalRound {
 impl JournalRound {
     /// Finds the round that follows `round` in `session`. `done` is how many commands of `round` were replayed, if
     /// known. If a power cut lost some of them, no later round may be replayed.
-    pub fn next(left: &[JournalRound], (session, round): (u64, u64), done: Option<u64>) -> Option<&JournalRound> {
+    pub(super) fn next(
+        left: &[JournalRound],
+        (session, round): (u64, u64),
+        done: Option<u64>,
+    ) -> Option<&JournalRound> {
         let next = left.iter().find(|entry| entry.session == session && entry.round == round + 1);
         next.filter(|next| done.is_none_or(|done| done == next.before))
     }
 }
 
 /// The writing side of the intent journal.
-pub struct Journal {
+pub(crate) struct Journal {
     dir: PathBuf,
     files: [File; 2],
     session: u64,
@@ -71,7 +75,7 @@ fn failed(dir: &Path) -> impl Fn(std::io::Error) -> Error {
 
 impl Journal {
     /// Opens the journal in `dir` for the process with this session.
-    pub fn open(dir: &Path, session: u64) -> Result<Journal> {
+    pub(crate) fn open(dir: &Path, session: u64) -> Result<Journal> {
         let open = |name| {
             let mut options = OpenOptions::new();
             options.write(true).create(true).truncate(false).mode(0o600).open(dir.join(name)).map_err(failed(dir))
@@ -87,7 +91,7 @@ impl Journal {
     }
 
     /// Starts the next round.
-    pub fn begin(&mut self, round: u64) {
+    pub(crate) fn begin(&mut self, round: u64) {
         self.round = round;
         self.before = self.count;
         self.count = 0;
@@ -95,7 +99,7 @@ impl Journal {
     }
 
     /// Appends an encoded command to the current round.
-    pub fn add(&mut self, command: &[u8]) -> Result<()> {
+    pub(crate) fn add(&mut self, command: &[u8]) -> Result<()> {
         let len = u32::try_from(command.len()).map_err(|_| Error::Invalid)?;
         let mut record = Vec::with_capacity(HEADER_BYTES + command.len());
         record.extend([0; 4]);
@@ -114,12 +118,12 @@ impl Journal {
     }
 
     /// Empties the journal, once all its commands are committed.
-    pub fn clear(&mut self) -> Result<()> {
+    pub(super) fn clear(&mut self) -> Result<()> {
         self.files.iter().try_for_each(|file| file.set_len(0)).map_err(failed(&self.dir))
     }
 
     /// Reads the rounds that an earlier process left in `dir`, oldest first.
-    pub fn read_rounds(dir: &Path) -> Result<Vec<JournalRound>> {
+    pub(crate) fn read_rounds(dir: &Path) -> Result<Vec<JournalRound>> {
         let mut found = Vec::new();
         for name in NAMES {
             match std::fs::read(dir.join(name)) {

@@ -59,13 +59,13 @@ pub(crate) use close::CommitOnClose;
 pub(super) use journal::Journal;
 pub(crate) use revocation::{RevocationWatch, changes_content};
 pub(crate) use speculative::SpeculativeState;
-pub use table::{
+pub(crate) use table::{
     AccessSet, DelegationRecord, DelegationTable, can_speculate, holder_key, is_delegation_guard, recall_key,
     respects_delegations,
 };
 
 /// Routes each change either to speculative execution under a delegation or to the proposal queue.
-pub struct Delegate {
+pub(crate) struct Delegate {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -82,7 +82,7 @@ impl Delegate {
     /// Creates the delegation logic of a zone. It takes delegations while `allowed` or `commits_on_close` is set, or the
     /// zone's mode asks for them. The intent journal is kept in `journal_dir`, if given, and commands that an earlier
     /// process left there are replayed first.
-    pub fn start(
+    pub(super) fn start(
         proposals: Arc<ProposalQueue>,
         replica: Arc<Replica>,
         allowed: Arc<AtomicBool>,
@@ -121,7 +121,7 @@ impl Delegate {
     }
 
     /// Waits until the commands in an earlier process's journal have committed or are rejected.
-    pub fn await_restored(&self, until: Instant) -> Result<()> {
+    pub(super) fn await_restored(&self, until: Instant) -> Result<()> {
         if !self.shared.is_restoring.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -144,7 +144,7 @@ impl Delegate {
     }
 
     /// Releases a delegation that an earlier process left behind. Call it only after [`Delegate::await_restored`].
-    pub fn release_inherited(&self) -> Result<()> {
+    pub(super) fn release_inherited(&self) -> Result<()> {
         let replica = &self.shared.replica;
         let Some(held) = replica.held.by(replica.me()).filter(|held| held.session != replica.session()) else {
             return Ok(());
@@ -157,7 +157,7 @@ impl Delegate {
     }
 
     /// Whether a valid delegation covers `interest`, so that the local state is current without a read barrier.
-    pub fn knows(&self, interest: ReadSet<'_>) -> bool {
+    pub(super) fn knows(&self, interest: ReadSet<'_>) -> bool {
         let shared = &self.shared;
         if !shared.is_delegated.load(Ordering::Acquire) {
             return false;
@@ -187,7 +187,7 @@ impl Delegate {
 
     /// Waits until all commands acknowledged so far have committed or are rejected. `Ok` does not tell which: rejected
     /// commands are reported to the replica's listener. Fails once a shutdown has left commands in the journal.
-    pub fn flush(&self) -> Result<()> {
+    pub(super) fn flush(&self) -> Result<()> {
         let mut state = self.shared.state.lock();
         if self.has_uncommitted() {
             state = self.shared.settle(state, Instant::now() + self.shared.proposals.timeout())?;
@@ -200,13 +200,13 @@ impl Delegate {
     }
 
     /// Whether any acknowledged command has neither committed nor failed yet.
-    pub fn has_uncommitted(&self) -> bool {
+    pub(super) fn has_uncommitted(&self) -> bool {
         !self.shared.speculative.is_clean()
     }
 
     /// Waits until the diverted proposal queue has taken all acknowledged commands, and schedules the release of the
     /// delegation.
-    pub fn hand_over(&self) -> Result<()> {
+    pub(super) fn hand_over(&self) -> Result<()> {
         self.shared.state.lock().must_release = true;
         self.shared.signal.notify();
         self.shared.changed.notify_all();
@@ -220,12 +220,12 @@ impl Delegate {
     }
 
     /// Empties this process's intent journal, once the commands in it are durable elsewhere.
-    pub fn clear_journal(&self) -> Result<()> {
+    pub(super) fn clear_journal(&self) -> Result<()> {
         self.shared.state.lock().journal.as_mut().map_or(Ok(()), Journal::clear)
     }
 
     /// Keeps the commands in the intent journal as rejected, and empties it. Call it only after [`Delegate::stop`].
-    pub fn reject_journal(&self) -> Result<()> {
+    pub(super) fn reject_journal(&self) -> Result<()> {
         let Some(dir) = &self.shared.journal_dir else { return Ok(()) };
         let rounds = Journal::read_rounds(dir)?;
         if rounds.is_empty() {
@@ -237,7 +237,7 @@ impl Delegate {
     }
 
     /// Stops taking delegations, and waits up to `at_most` for the current one to be released.
-    pub fn stop(&self, at_most: Duration) {
+    pub(super) fn stop(&self, at_most: Duration) {
         let until = Instant::now() + at_most;
         let mut thread = self.thread.lock();
         let mut state = self.shared.state.lock();
@@ -257,12 +257,12 @@ impl Delegate {
     }
 
     /// Runs `read` on the zone's state, including speculative changes.
-    pub fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+    pub(super) fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.shared.read(read)
     }
 
     /// Reads an inode, including speculative changes.
-    pub fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
+    pub(super) fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
         match self.shared.speculative.get(Table::Inode, &keys::ino(ino)) {
             Some(change) => change.map(|bytes: Bytes| model::decode("inode", &bytes)).transpose(),
             None => self.shared.replica.state().inode(ino),
@@ -270,7 +270,7 @@ impl Delegate {
     }
 
     /// Looks up a directory entry and its position, including speculative changes.
-    pub fn lookup(&self, parent: Ino, name: Name<'_>) -> Result<Option<(u64, Dentry)>> {
+    pub(super) fn lookup(&self, parent: Ino, name: Name<'_>) -> Result<Option<(u64, Dentry)>> {
         if self.shared.speculative.is_clean() {
             return self.shared.replica.state().lookup(parent, name);
         }

@@ -25,15 +25,16 @@ use super::worker::RETRY_DELAY;
 const MAX_ATTEMPTS: usize = 16;
 
 /// Why changes are rejected after a revocation.
-pub const REVOKED: &str = "this node did not respond for a while, and other members went on without these changes";
+pub(super) const REVOKED: &str =
+    "this node did not respond for a while, and other members went on without these changes";
 /// Why changes are kept although the zone may have some of them.
 const UNDECIDED: &str = "this node stopped before it knew whether these changes had reached the zone";
 
 /// The process is shutting down, and leaves the commands in the intent journal.
-pub struct CutOff;
+pub(crate) struct CutOff;
 
 /// Whether a round was refused because its delegation no longer exists.
-pub fn is_refused(results: &[Result<Outcome>]) -> bool {
+pub(super) fn is_refused(results: &[Result<Outcome>]) -> bool {
     !results.is_empty() && results.iter().all(|result| matches!(result, Err(Error::Paused)))
 }
 

@@ -19,7 +19,7 @@ const MAX_TRACKED: usize = 1 << 16;
 
 /// Follows the applied commands from the revocation until the holder has dealt with it.
 #[derive(Default)]
-pub struct RevocationWatch {
+pub(crate) struct RevocationWatch {
     /// Whether there is a revocation, readable without the lock.
     is_active: AtomicBool,
     revocation: Mutex<Option<Revocation>>,
@@ -35,7 +35,7 @@ struct Revocation {
 
 /// The inodes that have changed since a revocation.
 #[derive(Clone, Default)]
-pub struct LaterChanges {
+pub(crate) struct LaterChanges {
     changed: HashSet<Ino>,
     /// Those whose content has changed.
     written: HashSet<Ino>,
@@ -43,19 +43,19 @@ pub struct LaterChanges {
 
 impl RevocationWatch {
     /// Starts tracking, because the delegation `record` has been removed.
-    pub fn begin(&self, record: DelegationRecord, before: Option<Arc<View>>) {
+    pub(crate) fn begin(&self, record: DelegationRecord, before: Option<Arc<View>>) {
         *self.revocation.lock() = Some(Revocation { record, before, changes: Some(LaterChanges::default()) });
         self.is_active.store(true, Ordering::Release);
     }
 
     /// Stops tracking.
-    pub fn end(&self) {
+    pub(crate) fn end(&self) {
         self.is_active.store(false, Ordering::Release);
         *self.revocation.lock() = None;
     }
 
     /// Records an applied command, and the inodes that it has changed.
-    pub fn applied(&self, command: &Command, inodes: &[Ino]) {
+    pub(crate) fn applied(&self, command: &Command, inodes: &[Ino]) {
         if !self.is_active.load(Ordering::Acquire) || command.is_maintenance() {
             return;
         }
@@ -73,24 +73,24 @@ impl RevocationWatch {
     }
 
     /// Records that a Raft snapshot has replaced the state.
-    pub fn replaced(&self) {
+    pub(crate) fn replaced(&self) {
         if let Some(revocation) = &mut *self.revocation.lock() {
             revocation.changes = None;
         }
     }
 
     /// The delegation as it was when it was removed.
-    pub fn record(&self) -> Option<DelegationRecord> {
+    pub(crate) fn record(&self) -> Option<DelegationRecord> {
         self.revocation.lock().as_ref().map(|revocation| revocation.record.clone())
     }
 
     /// The state at the removal of the delegation `record`, if it was kept.
-    pub fn state_at(&self, record: &DelegationRecord) -> Option<Arc<View>> {
+    pub(super) fn state_at(&self, record: &DelegationRecord) -> Option<Arc<View>> {
         self.revocation.lock().as_ref().filter(|revocation| revocation.record == *record)?.before.clone()
     }
 
     /// What has changed since the removal of the delegation `record`, if that is known.
-    pub fn changes_since(&self, record: &DelegationRecord) -> Option<LaterChanges> {
+    pub(super) fn changes_since(&self, record: &DelegationRecord) -> Option<LaterChanges> {
         let revocation = self.revocation.lock();
         revocation.as_ref().filter(|revocation| revocation.record == *record)?.changes.clone()
     }
@@ -99,7 +99,7 @@ impl RevocationWatch {
 impl LaterChanges {
     /// Whether a command of the former holder would destroy one of these changes, or be lost to one. `applied` is what
     /// it would do now.
-    pub fn conflicts_with(&self, command: &Command, applied: &Applied) -> bool {
+    pub(super) fn conflicts_with(&self, command: &Command, applied: &Applied) -> bool {
         let named = command.inodes();
         let is_write = changes_content(command);
         let is_append = matches!(command.unfenced(), Command::Append { .. });
@@ -119,7 +119,7 @@ impl LaterChanges {
 }
 
 /// Whether a command changes the bytes or the size of a file.
-pub fn changes_content(command: &Command) -> bool {
+pub(crate) fn changes_content(command: &Command) -> bool {
     match command.unfenced() {
         Command::SetAttr { change, .. } => change.size.is_some(),
         Command::Write { .. }

@@ -49,7 +49,7 @@ enum Step {
 
 impl Delegate {
     /// Executes a command, speculatively if possible, and returns its result.
-    pub fn propose(&self, command: &Command) -> Result<Outcome> {
+    pub(crate) fn propose(&self, command: &Command) -> Result<Outcome> {
         self.propose_if(command, None)
     }
 

@@ -19,7 +19,7 @@ use crate::replica::MemTable;
 
 /// Changes that the zone's state does not include yet.
 #[derive(Default)]
-pub struct SpeculativeState {
+pub(crate) struct SpeculativeState {
     layers: RwLock<Layers>,
     /// Whether there are any changes, readable without the lock.
     is_some: AtomicBool,
@@ -39,7 +39,7 @@ impl Layers {
 
 impl SpeculativeState {
     /// Whether there are no speculative changes.
-    pub fn is_clean(&self) -> bool {
+    pub(crate) fn is_clean(&self) -> bool {
         !self.is_some.load(Ordering::SeqCst)
     }
 
@@ -57,7 +57,7 @@ impl SpeculativeState {
     }
 
     /// Runs `read` on the state overlaid with the speculative changes. `on` runs its argument in a read transaction.
-    pub fn read(
+    pub(super) fn read(
         &self,
         on: impl FnOnce(&mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()>,
         read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>,
@@ -72,12 +72,12 @@ impl SpeculativeState {
     }
 
     /// The speculative change of a key, if there is one.
-    pub fn get(&self, table: Table, key: &[u8]) -> Option<Option<Bytes>> {
+    pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<Option<Bytes>> {
         if self.is_clean() { None } else { self.layers.read_recursive().get(table, key).cloned() }
     }
 
     /// Adds the writes of an executed command to the open layer.
-    pub fn take(&self, applied: Applied) {
+    pub(super) fn take(&self, applied: Applied) {
         let mut layers = self.layers.write();
         for (table, key, change) in applied.writes {
             layers.open.insert(table, &key, change);
@@ -86,14 +86,14 @@ impl SpeculativeState {
     }
 
     /// Turns the open layer into the in-flight layer.
-    pub fn start_round(&self) {
+    pub(super) fn start_round(&self) {
         let mut layers = self.layers.write();
         debug_assert!(layers.in_flight.is_none());
         layers.in_flight = Some(Arc::new(std::mem::take(&mut layers.open)));
     }
 
     /// Drops the in-flight layer, once it is applied or abandoned.
-    pub fn finish_round(&self) {
+    pub(super) fn finish_round(&self) {
         let mut layers = self.layers.write();
         let gone = layers.in_flight.take();
         self.is_some.store(!layers.open.is_empty(), Ordering::SeqCst);
@@ -102,7 +102,7 @@ impl SpeculativeState {
     }
 
     /// Drops both layers.
-    pub fn discard(&self) {
+    pub(super) fn discard(&self) {
         *self.layers.write() = Layers::default();
         self.is_some.store(false, Ordering::SeqCst);
     }

@@ -24,18 +24,18 @@ const HOLDER: &str = "delegated/";
 const RECALL: &str = "recall/";
 
 /// The `sys` key of a member's write delegation record.
-pub fn holder_key(member: MemberId) -> String {
+pub(crate) fn holder_key(member: MemberId) -> String {
     format!("{HOLDER}{member}")
 }
 
 /// The `sys` key of the marker through which a member's write delegation is recalled.
-pub fn recall_key(member: MemberId) -> String {
+pub(crate) fn recall_key(member: MemberId) -> String {
     format!("{RECALL}{member}")
 }
 
 /// The inodes that a delegation covers. Only the holder may change them, and only it knows their current state.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct DelegationScope {
+pub(crate) struct DelegationScope {
     /// Whether the whole zone is covered.
     pub everything: bool,
     /// Individual inodes, sorted.
@@ -46,7 +46,7 @@ pub struct DelegationScope {
 
 impl DelegationScope {
     /// Whether the scope covers an inode.
-    pub fn has(&self, ino: Ino) -> bool {
+    pub(crate) fn has(&self, ino: Ino) -> bool {
         let is_within = |(first, end): &(u64, u64)| (*first..*end).contains(&ino.0);
         self.everything || self.inodes.binary_search(&ino).is_ok() || self.ranges.iter().any(is_within)
     }
@@ -72,7 +72,7 @@ impl DelegationScope {
 
 /// One member's delegation, as stored in the `sys` table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct DelegationRecord {
+pub(crate) struct DelegationRecord {
     /// The holder's session. A restarted process does not inherit the delegation.
     pub session: u64,
     /// The holder's last applied round before this delegation began.
@@ -85,7 +85,7 @@ pub struct DelegationRecord {
 
 impl DelegationRecord {
     /// Encodes the record.
-    pub fn encode(&self) -> Result<Vec<u8>> {
+    pub(crate) fn encode(&self) -> Result<Vec<u8>> {
         Ok(model::encode(self)?.to_vec())
     }
 
@@ -94,14 +94,14 @@ impl DelegationRecord {
     }
 
     /// The record as it is after one more round.
-    pub fn next(&self) -> DelegationRecord {
+    pub(crate) fn next(&self) -> DelegationRecord {
         DelegationRecord { round: self.round + 1, ..self.clone() }
     }
 }
 
 /// The inodes that an operation is about to change or read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum AccessSet {
+pub(crate) enum AccessSet {
     /// Potentially any inode.
     Everything,
     /// These inodes.
@@ -110,7 +110,7 @@ pub enum AccessSet {
 
 impl AccessSet {
     /// The access set of a command.
-    pub fn of(command: &Command) -> AccessSet {
+    pub(crate) fn of(command: &Command) -> AccessSet {
         match command {
             Command::Pause { .. } | Command::Import { .. } => AccessSet::Everything,
             Command::History(op) if op.reads_files() => AccessSet::Everything,
@@ -119,7 +119,7 @@ impl AccessSet {
     }
 
     /// The access set of a read.
-    pub fn read(interest: ReadSet<'_>) -> AccessSet {
+    pub(crate) fn read(interest: ReadSet<'_>) -> AccessSet {
         match interest {
             ReadSet::Anything => AccessSet::Everything,
             ReadSet::Name(ino, _) | ReadSet::Inode(ino) => AccessSet::Inodes(SmallVec::from([ino])),
@@ -146,7 +146,7 @@ pub struct DelegationTable {
 
 impl DelegationTable {
     /// A member's delegation, if it has one.
-    pub fn by(&self, member: MemberId) -> Option<DelegationRecord> {
+    pub(crate) fn by(&self, member: MemberId) -> Option<DelegationRecord> {
         if self.count.load(Ordering::Acquire) == 0 { None } else { self.holders.read().get(&member).cloned() }
     }
 
@@ -176,12 +176,12 @@ impl DelegationTable {
     }
 
     /// Whether any member other than `me` has a delegation.
-    pub fn is_held_by_others(&self, me: MemberId) -> bool {
+    pub(crate) fn is_held_by_others(&self, me: MemberId) -> bool {
         self.count.load(Ordering::Acquire) > 0 && self.holders.read().keys().any(|member| *member != me)
     }
 
     /// The delegations of members other than `me` that overlap `access`.
-    pub fn overlapping(&self, me: MemberId, access: &AccessSet) -> Vec<(MemberId, DelegationRecord)> {
+    pub(crate) fn overlapping(&self, me: MemberId, access: &AccessSet) -> Vec<(MemberId, DelegationRecord)> {
         if self.count.load(Ordering::Acquire) == 0 {
             return Vec::new();
         }
@@ -191,7 +191,7 @@ impl DelegationTable {
     }
 
     /// Reloads the records from the state.
-    pub fn reload(&self, state: &State) -> Result<()> {
+    pub(crate) fn reload(&self, state: &State) -> Result<()> {
         let mut found = BTreeMap::new();
         // '0' is the byte after '/', so this is the first key past the prefix.
         let end = HOLDER.replace('/', "0");
@@ -210,7 +210,7 @@ impl DelegationTable {
     }
 
     /// Updates the table after a command was applied.
-    pub fn applied(&self, command: &Command) -> Result<()> {
+    pub(crate) fn applied(&self, command: &Command) -> Result<()> {
         match command {
             Command::CompareSys { key, value, .. } if is_delegation_guard(command) => {
                 let Some(member) = member_of(key.as_bytes()) else { return Ok(()) };
@@ -240,7 +240,7 @@ impl DelegationTable {
     /// Checks whether a command from `member` may be applied. `changed` lists the inodes that it is known to change.
     /// Fails with [`Error::Paused`] if it touches another member's delegation, and with [`Error::Conflict`] if it
     /// requests an overlapping one.
-    pub fn admit(&self, member: MemberId, command: &Command, changed: &[(Ino, Option<Inode>)]) -> Result<()> {
+    pub(crate) fn admit(&self, member: MemberId, command: &Command, changed: &[(Ino, Option<Inode>)]) -> Result<()> {
         if self.count.load(Ordering::Acquire) == 0 {
             return Ok(());
         }
@@ -276,13 +276,13 @@ fn member_of(key: &[u8]) -> Option<MemberId> {
 }
 
 /// Whether a command is the compare-and-swap on a delegation record that guards the rest of its batch.
-pub fn is_delegation_guard(command: &Command) -> bool {
+pub(crate) fn is_delegation_guard(command: &Command) -> bool {
     matches!(command, Command::CompareSys { key, .. } if key.starts_with(HOLDER))
 }
 
 /// Whether a command must respect other members' delegations. Reaping orphans and a writer's own
 /// content maintenance need not.
-pub fn respects_delegations(command: &Command) -> bool {
+pub(crate) fn respects_delegations(command: &Command) -> bool {
     match command {
         Command::Pause { mark, .. } => mark.is_some(),
         Command::Reap { .. } => false,
@@ -295,7 +295,7 @@ pub fn respects_delegations(command: &Command) -> bool {
 
 /// Whether a holder may execute a command speculatively. Locks, changes fenced by locks, and zone mount points must be
 /// visible to all members at once.
-pub fn can_speculate(command: &Command) -> bool {
+pub(crate) fn can_speculate(command: &Command) -> bool {
     match command {
         Command::Create { .. }
         | Command::CreateUnnamed { .. }
@@ -337,7 +337,7 @@ pub fn can_speculate(command: &Command) -> bool {
 }
 
 /// Whether a command that cannot be speculated requires the holder to release its delegation first.
-pub fn ends_delegation(command: &Command) -> bool {
+pub(super) fn ends_delegation(command: &Command) -> bool {
     !is_upload(command)
         && !matches!(command.without_author(), Command::SetLock { .. } | Command::Fenced { .. } | Command::Journal(_))
 }

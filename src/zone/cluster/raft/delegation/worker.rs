@@ -89,7 +89,7 @@ impl Backoff {
 
 /// The timestamps and backoffs that drive the worker's decisions.
 #[derive(Default)]
-pub struct Times {
+pub(crate) struct Times {
     /// No delegation is requested before this time.
     not_before: Option<Instant>,
     /// The other members' change count at the last check, and since when it has had that value.
@@ -109,12 +109,12 @@ pub struct Times {
 
 impl Times {
     /// Whether a delegation may be requested now.
-    pub fn may_ask(&self) -> bool {
+    pub(super) fn may_ask(&self) -> bool {
         self.not_before.is_none_or(|at| Instant::now() >= at)
     }
 
     /// Records a use of the delegation. `is_first` says that the queue was empty.
-    pub fn used(&mut self, is_first: bool) {
+    pub(super) fn used(&mut self, is_first: bool) {
         self.used = Some(Instant::now());
         if is_first {
             self.first_queued = self.used;
@@ -122,7 +122,7 @@ impl Times {
     }
 
     /// Records the duration of a commit that was not speculative.
-    pub fn committed(&mut self, took: Duration) {
+    pub(super) fn committed(&mut self, took: Duration) {
         self.slowest_commit = self.slowest_commit.max(took);
     }
 

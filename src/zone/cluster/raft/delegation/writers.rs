@@ -12,7 +12,7 @@ use super::revocation::changes_content;
 
 /// The writers of each file. An entry lasts until its handle is released.
 #[derive(Default)]
-pub struct Writers(Mutex<HashMap<Ino, SmallVec<Writer, 1>>>);
+pub(crate) struct Writers(Mutex<HashMap<Ino, SmallVec<Writer, 1>>>);
 
 struct Writer {
     handle: u64,
@@ -34,13 +34,13 @@ enum Phase {
 }
 
 /// The error for changes that were rejected, and for those that depend on them.
-pub fn rejection() -> Error {
+pub(super) fn rejection() -> Error {
     Error::Io("uncommitted changes were rejected by the zone; `nexus-fuse status` tells where they are kept".into())
 }
 
 impl Writers {
     /// Adds a handle, unless it is known.
-    pub fn open(&self, ino: Ino, handle: u64) {
+    pub(super) fn open(&self, ino: Ino, handle: u64) {
         let mut files = self.0.lock();
         let writers = files.entry(ino).or_default();
         for writer in writers.iter_mut().filter(|writer| writer.phase == Phase::Reported) {
@@ -52,7 +52,7 @@ impl Writers {
     }
 
     /// Records the close of one of a handle's descriptors.
-    pub fn close(&self, ino: Ino, handle: u64) {
+    pub(super) fn close(&self, ino: Ino, handle: u64) {
         let mut files = self.0.lock();
         for writer in files.get_mut(&ino).into_iter().flatten().filter(|writer| writer.handle == handle) {
             writer.phase = match writer.phase {
@@ -64,7 +64,7 @@ impl Writers {
     }
 
     /// Removes a handle.
-    pub fn release(&self, ino: Ino, handle: u64) {
+    pub(super) fn release(&self, ino: Ino, handle: u64) {
         let mut files = self.0.lock();
         let Some(writers) = files.get_mut(&ino) else { return };
         writers.retain(|writer| writer.handle != handle);
@@ -74,17 +74,17 @@ impl Writers {
     }
 
     /// The handles of a file.
-    pub fn handles(&self, ino: Ino) -> Vec<u64> {
+    pub(super) fn handles(&self, ino: Ino) -> Vec<u64> {
         self.0.lock().get(&ino).into_iter().flatten().map(|writer| writer.handle).collect()
     }
 
     /// Whether a handle has never been closed.
-    pub fn is_open(&self, ino: Ino, handle: u64) -> bool {
+    pub(super) fn is_open(&self, ino: Ino, handle: u64) -> bool {
         self.any(ino, |writer| writer.handle == handle && writer.phase == Phase::Open)
     }
 
     /// Makes the current writers of these files fail.
-    pub fn reject(&self, inodes: &[Ino]) {
+    pub(super) fn reject(&self, inodes: &[Ino]) {
         let mut files = self.0.lock();
         for ino in inodes {
             for writer in files.get_mut(ino).into_iter().flatten() {
@@ -94,7 +94,7 @@ impl Writers {
     }
 
     /// Fails if changes to the file were rejected while this handle was open.
-    pub fn check(&self, ino: Ino, handle: u64) -> Result<()> {
+    pub(super) fn check(&self, ino: Ino, handle: u64) -> Result<()> {
         if self.any(ino, |writer| writer.handle == handle && !matches!(writer.phase, Phase::Open | Phase::Closed)) {
             return Err(rejection());
         }
@@ -102,12 +102,12 @@ impl Writers {
     }
 
     /// Whether any handle fails because of rejected changes.
-    pub fn has_rejected(&self) -> bool {
+    pub(super) fn has_rejected(&self) -> bool {
         self.0.lock().values().flatten().any(|writer| !matches!(writer.phase, Phase::Open | Phase::Closed))
     }
 
     /// Fails if a command may continue changes that were rejected.
-    pub fn admit(&self, command: &Command) -> Result<()> {
+    pub(super) fn admit(&self, command: &Command) -> Result<()> {
         // The last inode is the one that is written: a clone names its source first.
         if changes_content(command)
             && let Some(ino) = command.inodes().last()
@@ -119,7 +119,7 @@ impl Writers {
     }
 
     /// Whether a command may return before it commits, because a close will wait for it.
-    pub fn defers(&self, command: &Command) -> bool {
+    pub(super) fn defers(&self, command: &Command) -> bool {
         let is_open = |ino| self.any(ino, |writer| writer.phase == Phase::Open);
         match command.without_author() {
             Command::Write { .. } | Command::WriteMany { .. } | Command::Append { .. } | Command::Journal(_) => true,

@@ -69,7 +69,7 @@ impl Default for GroupConfig {
 pub(super) type Inner = Raft<TypeConfig, Machine>;
 
 /// One member's instance of a zone's Raft group.
-pub struct Group {
+pub(crate) struct Group {
     raft: Inner,
     me: MemberId,
     rest: Arc<Quiescence>,
@@ -81,7 +81,7 @@ pub struct Group {
 
 impl Group {
     /// Starts the group from its log and state machine. Must be called within a runtime.
-    pub async fn start<L: RaftLogStorage<TypeConfig>>(
+    pub(crate) async fn start<L: RaftLogStorage<TypeConfig>>(
         replica: Arc<Replica>,
         log: L,
         links: Arc<dyn Links>,
@@ -150,7 +150,7 @@ impl Group {
 
     /// Enters joint consensus for a new voter and stops there, like a leader that dies in the middle of the change.
     #[cfg(test)]
-    pub async fn begin_joint_add(&self, id: MemberId, member: Member) -> Result<()> {
+    pub(crate) async fn begin_joint_add(&self, id: MemberId, member: Member) -> Result<()> {
         let mut members = self.status().membership;
         let after: BTreeSet<MemberId> = members.voters.iter().flatten().copied().chain([id]).collect();
         members.voters.push(after);

@@ -22,14 +22,14 @@ const MESSAGE_BYTES: usize = 256 << 10;
 
 /// One member's Raft log storage. openraft stops a group on any storage error, so writes wait while the disk is full.
 #[derive(Clone)]
-pub struct LogStore {
+pub(crate) struct LogStore {
     log: Arc<GroupLog>,
     disk_full: Arc<DiskFullGate>,
 }
 
 impl LogStore {
     /// Wraps `log`. Writes wait at `disk_full` when there is no space.
-    pub fn new(log: Arc<GroupLog>, disk_full: Arc<DiskFullGate>) -> LogStore {
+    pub(crate) fn new(log: Arc<GroupLog>, disk_full: Arc<DiskFullGate>) -> LogStore {
         LogStore { log, disk_full }
     }
 

@@ -22,7 +22,7 @@ use crate::cluster::raft::state::snapshot::{Incoming, Outgoing};
 const QUICK: usize = 32 << 10;
 
 /// The data of a Raft snapshot.
-pub enum SnapshotBody {
+pub(crate) enum SnapshotBody {
     /// A local state, to be sent.
     Out(AppliedState, Arc<dyn MetaSnapshot>),
     /// A fully received state.
@@ -31,7 +31,7 @@ pub enum SnapshotBody {
 
 /// A replica, as openraft's state machine.
 #[derive(Clone)]
-pub struct Machine(pub Arc<Replica>);
+pub(crate) struct Machine(pub Arc<Replica>);
 
 impl Machine {
     fn snapshot(&self, newest: bool) -> Result<SnapshotOf<TypeConfig, SnapshotBody>, io::Error> {
@@ -42,7 +42,7 @@ impl Machine {
 }
 
 /// The metadata that openraft needs about a Raft snapshot.
-pub fn snapshot_meta(mark: &AppliedState) -> Result<SnapshotMetaOf<TypeConfig>, io::Error> {
+pub(super) fn snapshot_meta(mark: &AppliedState) -> Result<SnapshotMetaOf<TypeConfig>, io::Error> {
     let last_membership = stored_membership(mark.membership_at, &mark.membership).map_err(|error| io_error(&error))?;
     Ok(SnapshotMeta { last_log_id: mark.applied.map(log_id), last_membership })
 }

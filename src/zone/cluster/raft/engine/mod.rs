@@ -8,11 +8,12 @@ mod members;
 mod network;
 mod replication_stream;
 #[cfg(test)]
-pub mod tests;
+pub(super) mod tests;
 mod timers;
 mod tracked_log;
 mod types;
 mod writes;
 
-pub use group::{Group, GroupConfig};
-pub use log_store::LogStore;
+pub(crate) use group::Group;
+pub use group::GroupConfig;
+pub(crate) use log_store::LogStore;

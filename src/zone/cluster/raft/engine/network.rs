@@ -26,7 +26,7 @@ use crate::cluster::raft::messages::{self, Append, AppendReply, Link, Links};
 use crate::cluster::raft::read::lease_grantor::{ReadLeaseGrantor, steady_now};
 
 /// Creates openraft's network client for each member.
-pub struct Network {
+pub(crate) struct Network {
     /// The source of links.
     pub links: Arc<dyn Links>,
     /// This member.
@@ -38,7 +38,7 @@ pub struct Network {
 }
 
 /// openraft's network client for one member.
-pub struct LinkNetwork {
+pub(crate) struct LinkNetwork {
     link: Arc<dyn Link>,
     me: MemberId,
     is_witness: bool,

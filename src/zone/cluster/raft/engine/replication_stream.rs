@@ -23,7 +23,7 @@ use crate::cluster::raft::Position;
 use crate::cluster::raft::messages::{Append, AppendReply, Link};
 
 /// How long an idle stream stays open by default.
-pub const IDLE: Duration = Duration::from_secs(2);
+pub(super) const IDLE: Duration = Duration::from_secs(2);
 /// How long a commit-only request is delayed.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// Entries less than `BUSY` apart are likely to be followed by more. The stream then counts as busy for `STAYS_BUSY`,
@@ -32,11 +32,11 @@ const BUSY: Duration = Duration::from_millis(2);
 const STAYS_BUSY: Duration = Duration::from_millis(8);
 
 /// Returns whether the member currently serves reads under a lease.
-pub type Reads = Box<dyn Fn() -> bool + Send>;
+pub(crate) type Reads = Box<dyn Fn() -> bool + Send>;
 
 /// Why the replies ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum StreamError {
+pub(crate) enum StreamError {
     /// The stream could not be opened in time.
     TimedOut,
     /// The stream could not be opened, or broke.
@@ -192,7 +192,7 @@ type Replies = BoxStream<'static, Result<AppendReply>>;
 
 /// Sends `appends` over `link` and returns the replies in request order. They end after the first error, or once all
 /// requests are answered. Opening a stream times out after `limit`, and a stream is closed after `idle` without use.
-pub fn replies(
+pub(super) fn replies(
     link: Arc<dyn Link>,
     appends: BoxStream<'static, Append>,
     reads: Reads,

@@ -12,7 +12,7 @@ use super::types::TypeConfig;
 use crate::cluster::raft::quiescence::Timers;
 
 /// The timers of one group.
-pub struct RaftTimers {
+pub(crate) struct RaftTimers {
     raft: Raft<TypeConfig, Machine>,
     runtime: Handle,
     /// How long a woken follower waits for its leader before the election timer restarts.
@@ -23,7 +23,7 @@ pub struct RaftTimers {
 
 impl RaftTimers {
     /// Controls the timers of `raft`.
-    pub fn new(raft: Raft<TypeConfig, Machine>, runtime: Handle, grace: Duration) -> RaftTimers {
+    pub(super) fn new(raft: Raft<TypeConfig, Machine>, runtime: Handle, grace: Duration) -> RaftTimers {
         RaftTimers { raft, runtime, grace, generation: Arc::default() }
     }
 

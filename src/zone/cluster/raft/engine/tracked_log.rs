@@ -11,7 +11,7 @@ use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::state::replica::Replica;
 
 /// A log, and the tracker of its unapplied entries.
-pub struct TrackedLog<L> {
+pub(crate) struct TrackedLog<L> {
     log: L,
     tail: Arc<UnappliedEntries>,
     replica: Arc<Replica>,
@@ -19,7 +19,7 @@ pub struct TrackedLog<L> {
 
 impl<L: RaftLogStorage<TypeConfig>> TrackedLog<L> {
     /// Wraps `log`, and initializes `tail` with its end.
-    pub async fn new(
+    pub(super) async fn new(
         mut log: L,
         tail: Arc<UnappliedEntries>,
         replica: Arc<Replica>,

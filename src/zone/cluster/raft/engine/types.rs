@@ -12,7 +12,7 @@ use crate::cluster::raft::log::entry::{Entry, Member, MemberId, Membership, Payl
 
 /// An encoded batch, as the payload of an openraft entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Proposals(pub Bytes);
+pub(crate) struct Proposals(pub Bytes);
 
 impl fmt::Display for Proposals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -27,7 +27,7 @@ type GroupRuntime = openraft_rt_tokio::TokioRuntime;
 
 openraft::declare_raft_types!(
     /// The openraft type configuration of a zone's group.
-    pub TypeConfig:
+    pub(crate) TypeConfig:
         D = Proposals,
         R = (),
         NodeId = u64,
@@ -37,32 +37,32 @@ openraft::declare_raft_types!(
 );
 
 /// openraft's log position.
-pub type RaftLogId = openraft::LogId<CommittedLeaderId<u64>>;
+pub(crate) type RaftLogId = openraft::LogId<CommittedLeaderId<u64>>;
 /// openraft's vote.
-pub type RaftVote = openraft::Vote<LeaderId<u64, u64>>;
+pub(crate) type RaftVote = openraft::Vote<LeaderId<u64, u64>>;
 /// openraft's entry.
-pub type RaftEntry = openraft::type_config::alias::EntryOf<TypeConfig>;
+pub(crate) type RaftEntry = openraft::type_config::alias::EntryOf<TypeConfig>;
 /// openraft's membership.
-pub type RaftMembership = openraft::Membership<u64, Member>;
+pub(crate) type RaftMembership = openraft::Membership<u64, Member>;
 
 /// Converts a log position from openraft.
-pub fn position(id: &RaftLogId) -> Position {
+pub(super) fn position(id: &RaftLogId) -> Position {
     Position { term: id.leader_id.term, index: id.index }
 }
 
 /// Converts a log position to openraft.
-pub fn log_id(position: Position) -> RaftLogId {
+pub(super) fn log_id(position: Position) -> RaftLogId {
     RaftLogId { leader_id: CommittedLeaderId::new(position.term), index: position.index }
 }
 
 /// Converts a vote from openraft.
-pub fn vote(vote: &RaftVote) -> Vote {
+pub(super) fn vote(vote: &RaftVote) -> Vote {
     let leader = vote.leader_id();
     Vote { term: leader.term, candidate: MemberId(leader.voted_for), committed: vote.is_committed() }
 }
 
 /// Converts a vote to openraft.
-pub fn raft_vote(vote: Vote) -> RaftVote {
+pub(super) fn raft_vote(vote: Vote) -> RaftVote {
     if vote.committed {
         RaftVote::new_committed(vote.term, vote.candidate.0)
     } else {
@@ -71,7 +71,7 @@ pub fn raft_vote(vote: Vote) -> RaftVote {
 }
 
 /// Converts a membership from openraft.
-pub fn membership(theirs: &RaftMembership) -> Membership {
+pub(super) fn membership(theirs: &RaftMembership) -> Membership {
     Membership {
         voters: theirs.get_joint_config().iter().map(|set| set.iter().copied().map(MemberId).collect()).collect(),
         members: theirs.nodes().map(|(id, member)| (MemberId(*id), member.clone())).collect(),
@@ -79,7 +79,7 @@ pub fn membership(theirs: &RaftMembership) -> Membership {
 }
 
 /// Converts a membership to openraft.
-pub fn raft_membership(ours: &Membership) -> Result<RaftMembership> {
+pub(super) fn raft_membership(ours: &Membership) -> Result<RaftMembership> {
     // openraft accepts an empty set, which can never form a quorum.
     if ours.voters.iter().any(|set| set.is_empty()) {
         return Err(Error::Corrupt("invalid membership of a zone: a set of voters is empty".into()));
@@ -92,7 +92,7 @@ pub fn raft_membership(ours: &Membership) -> Result<RaftMembership> {
 }
 
 /// Converts a membership, and the position of the entry that set it, to openraft.
-pub fn stored_membership(at: Option<Position>, ours: &Membership) -> Result<StoredMembershipOf> {
+pub(super) fn stored_membership(at: Option<Position>, ours: &Membership) -> Result<StoredMembershipOf> {
     if at.is_none() {
         return Ok(StoredMembershipOf::default());
     }
@@ -100,10 +100,10 @@ pub fn stored_membership(at: Option<Position>, ours: &Membership) -> Result<Stor
 }
 
 /// openraft's membership with its log position.
-pub type StoredMembershipOf = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
+pub(crate) type StoredMembershipOf = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 
 /// Converts an entry from openraft.
-pub fn entry(theirs: &RaftEntry) -> Entry {
+pub(super) fn entry(theirs: &RaftEntry) -> Entry {
     let payload = match &theirs.payload {
         EntryPayload::Blank => Payload::Blank,
         EntryPayload::Normal(proposals) => Payload::Proposals(proposals.0.clone()),
@@ -113,7 +113,7 @@ pub fn entry(theirs: &RaftEntry) -> Entry {
 }
 
 /// Converts an entry to openraft.
-pub fn raft_entry(ours: Entry) -> Result<RaftEntry> {
+pub(super) fn raft_entry(ours: Entry) -> Result<RaftEntry> {
     let payload = match ours.payload {
         Payload::Blank => EntryPayload::Blank,
         Payload::Proposals(bytes) => EntryPayload::Normal(Proposals(bytes)),
@@ -123,6 +123,6 @@ pub fn raft_entry(ours: Entry) -> Result<RaftEntry> {
 }
 
 /// Converts an error to the type that openraft expects from storage.
-pub fn io_error(error: &Error) -> io::Error {
+pub(super) fn io_error(error: &Error) -> io::Error {
     io::Error::other(error.to_string())
 }

@@ -28,7 +28,7 @@ struct Write {
 }
 
 /// Accepts the proposals of all members while this one is the leader.
-pub struct Writes {
+pub(crate) struct Writes {
     raft: Inner,
     batcher: LeaderBatcher<Write>,
     admissions: Arc<RwLock<()>>,
@@ -36,7 +36,7 @@ pub struct Writes {
 
 impl Writes {
     /// Starts the batcher. Must be called within a runtime.
-    pub fn start(raft: Inner) -> Writes {
+    pub(super) fn start(raft: Inner) -> Writes {
         Writes {
             raft: raft.clone(),
             batcher: LeaderBatcher::start(move |round| commit(raft.clone(), round)),
@@ -46,7 +46,7 @@ impl Writes {
 
     /// Waits for the batches with content that were admitted under an earlier membership. A new member that would not keep
     /// their content must get no vote before that.
-    pub async fn await_admitted(&self) {
+    pub(super) async fn await_admitted(&self) {
         drop(self.admissions.write().await);
     }
 
@@ -64,7 +64,7 @@ impl Writes {
     }
 
     /// Proposes a batch, and returns its position once it is committed and applied on this member.
-    pub async fn propose(&self, batch: Bytes) -> Result<Position, Refusal> {
+    pub(super) async fn propose(&self, batch: Bytes) -> Result<Position, Refusal> {
         let member = Batch::proposer(&batch).unwrap_or_default();
         let mut may_confirm = true;
         loop {

@@ -21,17 +21,17 @@ struct Waiting<'a>(&'a DiskFullGate);
 
 impl DiskFullGate {
     /// Whether this member is waiting for disk space and so cannot take part in changes.
-    pub fn is_stalled(&self) -> bool {
+    pub(crate) fn is_stalled(&self) -> bool {
         self.waiting.load(Ordering::Acquire) > 0
     }
 
     /// Makes all current and future waits fail.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
     }
 
     /// Runs `work`, and retries it for as long as the disk is full. Blocks the thread.
-    pub fn retry<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
+    pub(crate) fn retry<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
         let mut waiting = None;
         loop {
             match work() {
@@ -43,7 +43,7 @@ impl DiskFullGate {
     }
 
     /// Runs `work`, and retries it for as long as the disk is full, sleeping asynchronously in between.
-    pub async fn retry_async<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
+    pub(crate) async fn retry_async<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
         let mut waiting = None;
         loop {
             match work() {

@@ -10,7 +10,7 @@ use nexus_kernel::{Error, Result};
 use serde::{Deserialize, Serialize};
 
 /// Version of the encoding that this build writes, and the newest that it reads.
-pub const ENTRY_VERSION: u8 = 1;
+const ENTRY_VERSION: u8 = 1;
 
 /// Identifies a node within one zone. It is chosen at random when the node joins and is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ impl Membership {
     }
 
     /// The voters that are not witnesses.
-    pub fn data_voters(&self) -> impl Iterator<Item = MemberId> {
+    pub(crate) fn data_voters(&self) -> impl Iterator<Item = MemberId> {
         let has_data = |id: &&MemberId| self.members.get(id).is_some_and(|member| !member.witness);
         let all: BTreeSet<MemberId> = self.voters.iter().flatten().filter(has_data).copied().collect();
         all.into_iter()
@@ -91,7 +91,7 @@ impl Membership {
     }
 
     /// Whether any member is a witness.
-    pub fn has_witness(&self) -> bool {
+    pub(crate) fn has_witness(&self) -> bool {
         self.members.values().any(|member| member.witness)
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::wal::Wal;
 
 /// A callback that runs once the preceding records are durable, or the sync has failed.
-pub type Flushed = Box<dyn FnOnce(Result<()>) + Send>;
+pub(crate) type Flushed = Box<dyn FnOnce(Result<()>) + Send>;
 
 /// The WAL sync thread and its queue.
 pub struct Flusher {
@@ -41,14 +41,14 @@ impl Flusher {
 
     /// Creates a flusher without a thread. The test drives it with [`Flusher::step`].
     #[cfg(test)]
-    pub fn manual(log: Arc<Wal>) -> Arc<Flusher> {
+    pub(crate) fn manual(log: Arc<Wal>) -> Arc<Flusher> {
         let shared = Arc::new(Shared { log, queue: Mutex::default(), filled: Condvar::new() });
         Arc::new(Flusher { shared, thread: Mutex::new(None) })
     }
 
     /// Completes all queued requests. With `failing`, they get that error and nothing is synced.
     #[cfg(test)]
-    pub fn step(&self, failing: Option<&Error>) {
+    pub(crate) fn step(&self, failing: Option<&Error>) {
         let waiting = std::mem::take(&mut self.shared.queue.lock().waiting);
         let Some(last) = waiting.iter().map(|(lsn, _)| *lsn).max() else { return };
         let synced = failing.map_or_else(|| self.shared.log.sync_to(last), |error| Err(error.clone()));
@@ -56,12 +56,12 @@ impl Flusher {
     }
 
     /// The WAL.
-    pub fn log(&self) -> &Arc<Wal> {
+    pub(super) fn log(&self) -> &Arc<Wal> {
         &self.shared.log
     }
 
     /// Calls `flushed` once the WAL is durable up to `lsn`. Calls must be made in record order.
-    pub fn flush(&self, lsn: Lsn, flushed: Flushed) {
+    pub(super) fn flush(&self, lsn: Lsn, flushed: Flushed) {
         let mut queue = self.shared.queue.lock();
         if queue.stopping {
             drop(queue);
@@ -72,7 +72,7 @@ impl Flusher {
     }
 
     /// Completes all queued requests, then stops the thread.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.shared.queue.lock().stopping = true;
         self.shared.filled.notify_one();
         *self.thread.lock() = None;

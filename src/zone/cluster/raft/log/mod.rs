@@ -1,7 +1,7 @@
 //! The Raft log of one group: its entries, and how they are stored in the node's WAL.
 
-pub mod disk_full;
-pub mod entry;
-pub mod flusher;
-pub mod group_log;
-pub mod unapplied;
+pub(super) mod disk_full;
+pub(super) mod entry;
+pub(super) mod flusher;
+pub(super) mod group_log;
+pub(super) mod unapplied;

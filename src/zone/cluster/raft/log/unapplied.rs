@@ -43,19 +43,19 @@ impl UnappliedEntries {
     }
 
     /// One past the index of the last entry.
-    pub fn end(&self) -> u64 {
+    pub(crate) fn end(&self) -> u64 {
         self.state.lock().end
     }
 
     /// Returns [`Self::end`], and one past the index of the last entry from another member that may revoke this
     /// member's delegation.
-    pub fn end_and_recalled(&self) -> (u64, u64) {
+    pub(crate) fn end_and_recalled(&self) -> (u64, u64) {
         let state = self.state.lock();
         (state.end, state.recalled)
     }
 
     /// Sets the log end, after the log was opened, truncated or replaced by a Raft snapshot.
-    pub fn set_end(&self, end: u64) {
+    pub(crate) fn set_end(&self, end: u64) {
         let mut state = self.state.lock();
         state.end = end;
         while state.recent.back().is_some_and(|entry| entry.position.index >= end) {
@@ -64,7 +64,7 @@ impl UnappliedEntries {
     }
 
     /// Records appended entries, and forgets those before the index `applied`.
-    pub fn appended(&self, entries: &[Entry], applied: u64) {
+    pub(crate) fn appended(&self, entries: &[Entry], applied: u64) {
         let Some(last) = entries.last() else { return };
         // A file name that contains the key matches too, which only causes a needless wait.
         let names_it = |batch: &[u8]| memchr::memmem::find(batch, self.holder_key.as_bytes()).is_some();
@@ -84,7 +84,7 @@ impl UnappliedEntries {
 
     /// Whether an entry from another member, at or after `applied`, removes or replaces the name `wanted`. With `None`,
     /// whether one renames anything. Only the most recent entries are inspected.
-    pub fn renames(&self, applied: u64, wanted: Option<(Ino, &[u8])>) -> bool {
+    pub(crate) fn renames(&self, applied: u64, wanted: Option<(Ino, &[u8])>) -> bool {
         let entries: Vec<Entry> = {
             let state = self.state.lock();
             let last = state.recent.iter().rev().take(MAX_ENTRIES as usize);
@@ -117,7 +117,7 @@ impl UnappliedEntries {
     }
 
     /// Whether the entries in `applied..end` certainly do not affect `interest`.
-    pub fn is_disjoint_from(&self, applied: u64, end: u64, interest: ReadSet<'_>) -> bool {
+    pub(crate) fn is_disjoint_from(&self, applied: u64, end: u64, interest: ReadSet<'_>) -> bool {
         if interest == ReadSet::Anything || end.saturating_sub(applied) > MAX_ENTRIES {
             return false;
         }

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use super::offline_error;
 
 /// Set from the moment that a member goes offline until a quorum responds again.
-pub struct Disconnection(watch::Sender<bool>);
+pub(crate) struct Disconnection(watch::Sender<bool>);
 
 impl Default for Disconnection {
     fn default() -> Disconnection {
@@ -15,21 +15,21 @@ impl Default for Disconnection {
 }
 
 impl Disconnection {
-    pub fn set(&self, is_set: bool) {
+    pub(super) fn set(&self, is_set: bool) {
         self.0.send_replace(is_set);
     }
 
-    pub fn is_set(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         *self.0.borrow()
     }
 
     /// Fails if the signal is set.
-    pub fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         if self.is_set() { Err(offline_error()) } else { Ok(()) }
     }
 
     /// Runs `wait`, and fails as soon as the signal is set.
-    pub async fn interrupt<T>(&self, wait: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(crate) async fn interrupt<T>(&self, wait: impl Future<Output = Result<T>>) -> Result<T> {
         let mut signal = self.0.subscribe();
         tokio::select! {
             biased;

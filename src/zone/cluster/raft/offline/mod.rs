@@ -30,7 +30,7 @@ use crate::replica::{Caches, Reader};
 pub(crate) use disconnection::Disconnection;
 use route::Phase;
 pub(super) use route::Route;
-pub use served::ServedZone;
+pub(crate) use served::ServedZone;
 
 /// The branch in which a member works while it is offline.
 pub trait LocalBranch: Zone {
@@ -43,7 +43,7 @@ pub trait LocalBranch: Zone {
 
 /// Changes of files that were proposed together, and that the other members may or may not commit.
 pub struct InFlight {
-    /// The sequence number of the last of them, for [`Switch::has_committed`].
+    /// The sequence number of the last of them, for `Switch::has_committed`.
     pub id: u64,
     /// The changes, in order.
     pub commands: Vec<Command>,

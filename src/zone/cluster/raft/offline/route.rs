@@ -30,7 +30,7 @@ const DRAIN_WAIT: Duration = Duration::from_secs(2);
 const MAX_DRAIN_WAIT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Default)]
-pub enum Phase {
+pub(crate) enum Phase {
     #[default]
     Online,
     /// The branch is being created. New changes wait.
@@ -50,7 +50,7 @@ struct State {
 }
 
 /// The stage between the write-behind buffer and the write delegation.
-pub struct Route {
+pub(crate) struct Route {
     pub delegate: Arc<Delegate>,
     state: Mutex<State>,
     changed: Condvar,
@@ -74,7 +74,7 @@ impl Drop for Change<'_> {
 }
 
 impl Route {
-    pub fn new(delegate: Arc<Delegate>) -> Route {
+    pub(crate) fn new(delegate: Arc<Delegate>) -> Route {
         Route {
             delegate,
             state: Mutex::default(),
@@ -85,7 +85,7 @@ impl Route {
         }
     }
 
-    pub fn is_offline(&self) -> bool {
+    pub(crate) fn is_offline(&self) -> bool {
         self.has_branch.load(Ordering::SeqCst)
     }
 

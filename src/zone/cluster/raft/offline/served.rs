@@ -22,11 +22,11 @@ use crate::cluster::raft::write_behind::Sink;
 use crate::cluster::raft::{RaftZone, ZoneMode};
 
 /// Passes calls to a [`RaftZone`], or to its local branch while it has one.
-pub struct ServedZone(Arc<RaftZone>);
+pub(crate) struct ServedZone(Arc<RaftZone>);
 
 impl ServedZone {
     /// Wraps a zone.
-    pub fn new(zone: Arc<RaftZone>) -> ServedZone {
+    pub(crate) fn new(zone: Arc<RaftZone>) -> ServedZone {
         ServedZone(zone)
     }
 

@@ -65,7 +65,7 @@ impl Batch {
 
     /// Whether an encoded batch may contain a [`HistoryOp::RunStaged`], which is small but can change any number of
     /// files. Does not decode the batch.
-    pub fn may_run_staged(bytes: &[u8]) -> bool {
+    pub(crate) fn may_run_staged(bytes: &[u8]) -> bool {
         /// The command's version and its two variant numbers.
         static START: LazyLock<Vec<u8>> = LazyLock::new(|| {
             let run = HistoryOp::RunStaged { id: StagingId { started_secs: 0, nonce: 0 }, pieces: Vec::new() };
@@ -88,7 +88,7 @@ pub struct Session {
 
 /// The result of the duplicate check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DedupResult {
+pub(crate) enum DedupResult {
     /// The command is new.
     Apply,
     /// The command was already applied, or its proposer has abandoned it.
@@ -97,7 +97,7 @@ pub enum DedupResult {
 
 impl Session {
     /// The `sys` key of a member's record.
-    pub fn key(member: MemberId) -> String {
+    pub(crate) fn key(member: MemberId) -> String {
         format!("session/{member}")
     }
 
@@ -112,7 +112,7 @@ impl Session {
     }
 
     /// Adopts the session and floor of `batch`. Returns `false` if the batch is from an older session.
-    pub fn begin(&mut self, batch: &Batch) -> bool {
+    pub(crate) fn begin(&mut self, batch: &Batch) -> bool {
         if batch.session < self.session {
             return false;
         }
@@ -127,7 +127,7 @@ impl Session {
     }
 
     /// Checks whether the command with this sequence number is a duplicate.
-    pub fn dedup(&self, seq: u64) -> DedupResult {
+    pub(crate) fn dedup(&self, seq: u64) -> DedupResult {
         let known = seq < self.floor || self.done.binary_search_by_key(&seq, |(seq, _)| *seq).is_ok();
         if known { DedupResult::Skip } else { DedupResult::Apply }
     }
@@ -155,7 +155,7 @@ impl Session {
     }
 
     /// The errno of an applied command (0 for success), if it is still recorded.
-    pub fn answer(&self, session: u64, seq: u64) -> Option<u16> {
+    pub(crate) fn answer(&self, session: u64, seq: u64) -> Option<u16> {
         if session != self.session {
             return None;
         }
@@ -165,7 +165,7 @@ impl Session {
 }
 
 /// Whether an error is a deterministic result that every replica produces, as opposed to a failure of this replica.
-pub fn is_deterministic(error: &Error) -> bool {
+pub(crate) fn is_deterministic(error: &Error) -> bool {
     !error.is_indeterminate() && !matches!(error, Error::Corrupt(_) | Error::UnknownVersion(_))
 }
 

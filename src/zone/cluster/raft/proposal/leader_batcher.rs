@@ -30,11 +30,11 @@ const HIT: u32 = 16;
 const MAX_CREDIT: u32 = 8 * MISS;
 
 /// Collects entries of type `T` into rounds.
-pub struct LeaderBatcher<T>(mpsc::Sender<(MemberId, T)>);
+pub(crate) struct LeaderBatcher<T>(mpsc::Sender<(MemberId, T)>);
 
 impl<T: Send + 'static> LeaderBatcher<T> {
     /// Spawns a task that calls `commit` for each round until the batcher is dropped. Must be called within a runtime.
-    pub fn start<F>(commit: impl Fn(Vec<T>) -> F + Send + 'static) -> Self
+    pub(crate) fn start<F>(commit: impl Fn(Vec<T>) -> F + Send + 'static) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -44,7 +44,7 @@ impl<T: Send + 'static> LeaderBatcher<T> {
     }
 
     /// Adds a member's entry to the next round. The entry is dropped if the runtime is shutting down.
-    pub async fn add(&self, member: MemberId, entry: T) {
+    pub(crate) async fn add(&self, member: MemberId, entry: T) {
         let _ = self.0.send((member, entry)).await;
     }
 }

@@ -1,7 +1,7 @@
 //! The write path: how a command gets from a caller on this node into the leader's log, exactly once.
 
-pub mod batch;
-pub mod leader_batcher;
-pub mod pending;
-pub mod proposer;
-pub mod queue;
+pub(super) mod batch;
+pub(super) mod leader_batcher;
+pub(super) mod pending;
+pub(super) mod proposer;
+pub(super) mod queue;

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 
 /// A one-shot slot for the result of a proposal.
 #[derive(Default)]
-pub struct ResultSlot {
+pub(crate) struct ResultSlot {
     slot: Mutex<Option<Result<Outcome>>>,
     arrived: Condvar,
     /// The encoded command, and the first sequence number of those that were submitted with it.
@@ -36,7 +36,7 @@ impl ResultSlot {
     }
 
     /// Waits up to `at_most` for the result.
-    pub fn wait(&self, at_most: Duration) -> Option<Result<Outcome>> {
+    pub(crate) fn wait(&self, at_most: Duration) -> Option<Result<Outcome>> {
         let mut slot = self.slot.lock();
         if slot.is_none() {
             self.arrived.wait_for(&mut slot, at_most);
@@ -71,11 +71,12 @@ impl Waiting {
 
 impl Pending {
     /// Allocates a sequence number and the slot for its result.
-    pub fn add(&self) -> (u64, Arc<ResultSlot>) {
+    #[cfg(test)]
+    pub(crate) fn add(&self) -> (u64, Arc<ResultSlot>) {
         self.waiting.lock().add(None)
     }
 
-    /// Does the same for each of the commands of a group, which is applied together.
+    /// Allocates a sequence number and a slot for each command of a group, which is applied together.
     pub(crate) fn add_group(&self, commands: &[Bytes]) -> SmallVec<(u64, Arc<ResultSlot>), 2> {
         let mut waiting = self.waiting.lock();
         let first = waiting.next + 1;
@@ -94,18 +95,18 @@ impl Pending {
     }
 
     /// The most proposals pending at once since [`Pending::reset_peak`].
-    pub fn peak(&self) -> usize {
+    pub(super) fn peak(&self) -> usize {
         self.waiting.lock().peak
     }
 
     /// Resets the peak to the number of proposals pending now.
-    pub fn reset_peak(&self) {
+    pub(super) fn reset_peak(&self) {
         let mut waiting = self.waiting.lock();
         waiting.peak = waiting.slots.len();
     }
 
     /// The lowest sequence number that is pending or not yet allocated.
-    pub fn floor(&self) -> u64 {
+    pub(crate) fn floor(&self) -> u64 {
         let waiting = self.waiting.lock();
         waiting.slots.keys().next().copied().unwrap_or(waiting.next + 1)
     }
@@ -122,7 +123,7 @@ impl Pending {
     }
 
     /// Delivers the result of a proposal. Does nothing if it is no longer pending.
-    pub fn answer(&self, seq: u64, answer: Result<Outcome>) {
+    pub(crate) fn answer(&self, seq: u64, answer: Result<Outcome>) {
         let waiting = self.waiting.lock().slots.remove(&seq);
         if let Some(waiting) = waiting {
             waiting.fill(answer);
@@ -130,18 +131,18 @@ impl Pending {
     }
 
     /// Whether any of these proposals is still pending.
-    pub fn contains_any(&self, seqs: impl IntoIterator<Item = u64>) -> bool {
+    pub(crate) fn contains_any(&self, seqs: impl IntoIterator<Item = u64>) -> bool {
         let waiting = self.waiting.lock();
         seqs.into_iter().any(|seq| waiting.slots.contains_key(&seq))
     }
 
     /// The sequence numbers of all pending proposals.
-    pub fn numbers(&self) -> Vec<u64> {
+    pub(crate) fn numbers(&self) -> Vec<u64> {
         self.waiting.lock().slots.keys().copied().collect()
     }
 
     /// Fails all pending proposals with `error`.
-    pub fn fail_all(&self, error: &Error) {
+    pub(crate) fn fail_all(&self, error: &Error) {
         let all = std::mem::take(&mut self.waiting.lock().slots);
         for answer in all.into_values() {
             answer.fill(Err(error.clone()));

@@ -59,7 +59,7 @@ impl Drop for LeaseRenewal {
 }
 
 /// Commands that must go into the same entry.
-pub struct Queued {
+pub(crate) struct Queued {
     /// Sequence numbers and encoded commands, in the order in which to apply them.
     pub commands: SmallVec<(u64, Bytes), 2>,
     /// Their content, unless it has its copies already.
@@ -70,7 +70,7 @@ pub struct Queued {
 
 /// Content that is to travel in an entry.
 #[derive(Clone)]
-pub struct Attachment {
+pub(crate) struct Attachment {
     /// The result of [`Copies::inline`] for `spans`.
     pub encoded: Bytes,
     pub spans: Vec<Span>,
@@ -94,7 +94,7 @@ impl Queued {
 }
 
 /// The handle through which proposals and ReadIndex requests are submitted.
-pub struct Proposer {
+pub(crate) struct Proposer {
     sender: mpsc::Sender<Queued>,
     client: Arc<LeaderClient>,
     runtime: Handle,
@@ -118,7 +118,12 @@ struct LeaderClient {
 
 impl Proposer {
     /// Spawns the batching task.
-    pub fn start(replica: Arc<Replica>, group: Arc<dyn Consensus>, links: Arc<dyn Links>, runtime: Handle) -> Proposer {
+    pub(crate) fn start(
+        replica: Arc<Replica>,
+        group: Arc<dyn Consensus>,
+        links: Arc<dyn Links>,
+        runtime: Handle,
+    ) -> Proposer {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let (in_flight, batch_gate) = (Arc::new(Semaphore::new(MAX_IN_FLIGHT)), Arc::new(Semaphore::new(1)));
         let lease = Arc::new(ReadLease::new(replica.clone(), group.tail().clone()));
@@ -137,12 +142,12 @@ impl Proposer {
     }
 
     /// The runtime of the proposer's tasks.
-    pub fn runtime(&self) -> &Handle {
+    pub(crate) fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
     /// Queues commands, blocking while the queue is full. Must not be called from an async task.
-    pub fn send(&self, queued: Queued) -> Result<()> {
+    pub(super) fn send(&self, queued: Queued) -> Result<()> {
         self.client.group.rest().note_use(Instant::now());
         self.sender.blocking_send(queued).map_err(|_| zone_closed())
     }
@@ -160,7 +165,7 @@ impl Proposer {
 
     /// Performs a ReadIndex request, shared with concurrent callers, and renews the read lease if possible. Must not be
     /// called from an async task.
-    pub fn read_index(&self, until: Instant) -> Result<u64> {
+    pub(crate) fn read_index(&self, until: Instant) -> Result<u64> {
         self.client.group.rest().note_use(Instant::now());
         let disconnection = &self.client.replica.disconnection;
         self.read_index_batcher
@@ -201,7 +206,7 @@ impl Proposer {
     }
 
     /// Performs a ReadIndex request of its own, even while this member is offline.
-    pub fn probe(&self, until: Instant) -> Result<u64> {
+    pub(crate) fn probe(&self, until: Instant) -> Result<u64> {
         self.block_while_open(self.client.read_index(until))?
     }
 
@@ -241,7 +246,7 @@ impl Proposer {
 
     /// Calls `done` once the zone may have a quorum again. Keeps trying in the background until then, or until the
     /// proposer stops.
-    pub fn when_reachable(&self, done: impl FnOnce() + Send + 'static) {
+    pub(crate) fn when_reachable(&self, done: impl FnOnce() + Send + 'static) {
         let (client, queue) = (self.client.clone(), self.sender.clone());
         let probe = async move {
             let ask_leader = async {
@@ -269,22 +274,22 @@ impl Proposer {
     }
 
     /// The group's fast failover logic.
-    pub fn failover(&self) -> &Arc<FastFailover> {
+    pub(crate) fn failover(&self) -> &Arc<FastFailover> {
         &self.client.failover
     }
 
     /// Polls the other voters.
-    pub fn reachability(&self) -> &Reachability {
+    pub(crate) fn reachability(&self) -> &Reachability {
         self.client.failover.reachability()
     }
 
     /// This member's read lease.
-    pub fn lease(&self) -> &ReadLease {
+    pub(crate) fn lease(&self) -> &ReadLease {
         &self.lease
     }
 
     /// Stops accepting proposals.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         if let Some(task) = self.task.lock().take() {
             task.abort();
         }

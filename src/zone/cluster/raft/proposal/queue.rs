@@ -55,7 +55,7 @@ const DIVERT_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKSTOP: Duration = Duration::from_secs(5);
 
 /// Submits commands to the Raft group and waits for their results.
-pub struct ProposalQueue {
+pub(crate) struct ProposalQueue {
     replica: Arc<Replica>,
     proposer: Proposer,
     content: Arc<dyn ContentSync>,
@@ -81,7 +81,7 @@ struct Submitted {
 
 impl ProposalQueue {
     /// Creates the queue for the node that `replica` is on.
-    pub fn new(
+    pub(crate) fn new(
         replica: Arc<Replica>,
         proposer: Proposer,
         content: Arc<dyn ContentSync>,
@@ -103,27 +103,27 @@ impl ProposalQueue {
     }
 
     /// The proposer that sends commands to the leader.
-    pub fn proposer(&self) -> &Proposer {
+    pub(crate) fn proposer(&self) -> &Proposer {
         &self.proposer
     }
 
     /// The content replicator.
-    pub fn copies(&self) -> &dyn Copies {
+    pub(crate) fn copies(&self) -> &dyn Copies {
         &*self.copies
     }
 
     /// Rejects all further commands.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
     }
 
     /// Whether commands are rejected.
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
     }
 
     /// Whether commands go to a local branch.
-    pub fn is_diverted(&self) -> bool {
+    pub(crate) fn is_diverted(&self) -> bool {
         self.replica.disconnection.is_set() && self.diversion.read().is_some()
     }
 
@@ -133,12 +133,12 @@ impl ProposalQueue {
     }
 
     /// How long a change waits for a quorum before it fails.
-    pub fn timeout(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         self.timeout.get()
     }
 
     /// Makes the command's content durable, then commits the command and returns its result.
-    pub fn commit(&self, command: &Command) -> Result<Outcome> {
+    pub(crate) fn commit(&self, command: &Command) -> Result<Outcome> {
         self.commit_if(command, None)
     }
 
@@ -237,7 +237,7 @@ impl ProposalQueue {
     /// Commits the next round of commands acknowledged under a delegation, in order, on condition that this member's
     /// delegation record still equals `holder`. Waits for the results indefinitely. An outer error means that nothing
     /// was proposed.
-    pub fn commit_round(&self, holder: &DelegationRecord, commands: &[Command]) -> Result<Vec<Result<Outcome>>> {
+    pub(crate) fn commit_round(&self, holder: &DelegationRecord, commands: &[Command]) -> Result<Vec<Result<Outcome>>> {
         self.commit_round_to(holder, &holder.next(), commands)
     }
 
@@ -258,13 +258,13 @@ impl ProposalQueue {
     }
 
     /// Whether all content that a command refers to is present and matches its checksums.
-    pub fn has_content(&self, command: &Command) -> bool {
+    pub(crate) fn has_content(&self, command: &Command) -> bool {
         command.pieces().all(|piece| matches!(self.content.verify(piece), Ok(true)))
     }
 
     /// Recalls the delegations of other members that currently overlap `access`, and waits until they have ended. A
     /// holder that does not respond has its delegation revoked.
-    pub fn recall(&self, access: &AccessSet) -> Result<()> {
+    pub(crate) fn recall(&self, access: &AccessSet) -> Result<()> {
         let overlapping = self.replica.held.overlapping(self.replica.me(), access);
         if overlapping.is_empty() {
             return Ok(());
@@ -304,7 +304,7 @@ impl ProposalQueue {
 
     /// Writes a new recall marker for `member`. The marker names the wanted inode (0 for everything) and never repeats.
     /// The holder takes a change as a recall, and members that wait for the holder take it as a sign of progress.
-    pub fn mark_recall(&self, member: MemberId, access: &AccessSet) -> Result<()> {
+    pub(crate) fn mark_recall(&self, member: MemberId, access: &AccessSet) -> Result<()> {
         let wanted = match access {
             AccessSet::Inodes(inodes) => inodes.first().map_or(0, |ino| ino.0),
             AccessSet::Everything => 0,
@@ -316,7 +316,7 @@ impl ProposalQueue {
 
     /// Syncs and replicates the content that `commands` refer to. Once other members know of it, it must survive the
     /// loss of this node's power or disk.
-    pub fn persist_content<'a>(&self, commands: impl Iterator<Item = &'a Command>) -> Result<()> {
+    pub(crate) fn persist_content<'a>(&self, commands: impl Iterator<Item = &'a Command>) -> Result<()> {
         let spans = spans_of(commands);
         if spans.is_empty() || self.is_diverted() {
             return Ok(());
@@ -345,7 +345,7 @@ impl ProposalQueue {
     }
 
     /// Proposes a command and waits for its result. If the zone is paused, first waits for it to resume.
-    pub fn propose(&self, command: &Command) -> Result<Outcome> {
+    pub(crate) fn propose(&self, command: &Command) -> Result<Outcome> {
         self.propose_after(command, None, None, false)
     }
 
@@ -391,7 +391,7 @@ impl ProposalQueue {
     }
 
     /// Waits until the zone resumes. Fails if the pause is no longer renewed or lasts too long.
-    pub fn await_resumption(&self) -> Result<()> {
+    pub(crate) fn await_resumption(&self) -> Result<()> {
         let deadline = Instant::now() + MAX_PAUSE;
         let (mut seen, mut until) = (None, Instant::now() + self.timeout.get());
         loop {

@@ -25,7 +25,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// What earlier barriers have found out about this member's progress.
 #[derive(Default)]
-pub struct Lag {
+pub(crate) struct Lag {
     /// The highest read index that a barrier has waited for in vain.
     missed_index: AtomicU64,
     /// The number of applied entries when the last close-to-open barrier failed; 0 if it passed.
@@ -34,7 +34,7 @@ pub struct Lag {
 
 /// How a read has got past the close-to-open barrier.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Passage {
+pub(crate) enum Passage {
     /// This member has a write delegation for what is read.
     NotNeeded,
     Passed,
@@ -43,7 +43,7 @@ pub enum Passage {
 }
 
 /// The read barriers of one zone.
-pub struct ReadBarrier<'a> {
+pub(crate) struct ReadBarrier<'a> {
     pub replica: &'a Replica,
     pub group: &'a dyn Consensus,
     pub proposals: &'a ProposalQueue,
@@ -56,17 +56,17 @@ pub struct ReadBarrier<'a> {
 
 impl ReadBarrier<'_> {
     /// Fails unless reads of `interest` become current within the timeout.
-    pub fn strict(&self, interest: ReadSet<'_>) -> Result<()> {
+    pub(crate) fn strict(&self, interest: ReadSet<'_>) -> Result<()> {
         self.attempt(interest, &mut None, self.timeout)
     }
 
     /// Whether this member has not yet applied entries that a barrier has waited for in vain.
-    pub fn is_behind(&self) -> bool {
+    pub(crate) fn is_behind(&self) -> bool {
         self.replica.applied() < self.lag.missed_index.load(Ordering::Relaxed)
     }
 
     /// Whether reads skip the barrier, because no quorum could be reached and nothing has changed since.
-    pub fn is_in_outage(&self) -> bool {
+    pub(crate) fn is_in_outage(&self) -> bool {
         let proposer = self.proposals.proposer();
         self.outage.is_active(|| self.group.status())
             && self.outage.confirm(|known| proposer.runtime().block_on(proposer.reachability().listening(known)))
@@ -74,7 +74,7 @@ impl ReadBarrier<'_> {
 
     /// Waits until reads of `interest` are current, or no quorum can be reached. Fails if neither happens within the
     /// quorum timeout.
-    pub fn close_to_open(&self, interest: ReadSet<'_>) -> Result<Passage> {
+    pub(crate) fn close_to_open(&self, interest: ReadSet<'_>) -> Result<Passage> {
         let began = Instant::now();
         let mut index = None;
         // The first attempt and the poll after it share the timeout.

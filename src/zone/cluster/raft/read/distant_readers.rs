@@ -28,11 +28,11 @@ impl Activity {
 
 /// What a leader has observed of the members. Times are those of `steady_now`.
 #[derive(Default)]
-pub struct DistantReaders(BTreeMap<MemberId, Activity>);
+pub(crate) struct DistantReaders(BTreeMap<MemberId, Activity>);
 
 impl DistantReaders {
     /// Records the reply to a request that was `sent` to a follower.
-    pub fn note_reply(&mut self, member: MemberId, sent: Duration, now: Duration) {
+    pub(crate) fn note_reply(&mut self, member: MemberId, sent: Duration, now: Duration) {
         let activity = self.0.entry(member).or_default();
         if activity.round_trips.len() == SAMPLES {
             activity.round_trips.pop_front();
@@ -42,7 +42,7 @@ impl DistantReaders {
     }
 
     /// Records that a member has proposed an entry.
-    pub fn note_proposal(&mut self, member: MemberId, now: Duration) {
+    pub(crate) fn note_proposal(&mut self, member: MemberId, now: Duration) {
         self.0.entry(member).or_default().writing_until = now + RECENT;
     }
 
@@ -52,7 +52,7 @@ impl DistantReaders {
     }
 
     /// Whether another member is writing, and a quorum of `voters` responds much sooner than `reader`.
-    pub fn would_slow_writers(&self, reader: MemberId, voters: &BTreeSet<MemberId>, now: Duration) -> bool {
+    pub(crate) fn would_slow_writers(&self, reader: MemberId, voters: &BTreeSet<MemberId>, now: Duration) -> bool {
         let Some(round_trip) = self.0.get(&reader).and_then(Activity::round_trip) else { return false };
         let mut has_writer = false;
         // The leader is the first.

@@ -19,7 +19,7 @@ const RENEWAL_LEAD_TRIPS: u32 = 4;
 
 /// What must happen before a read is linearizable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ReadCheck {
+pub(crate) enum ReadCheck {
     /// Nothing: the local state is current.
     Current,
     /// All entries before this index must be applied.
@@ -53,7 +53,7 @@ impl Lease {
 }
 
 /// This member's read lease.
-pub struct ReadLease {
+pub(crate) struct ReadLease {
     replica: Arc<Replica>,
     tail: Arc<UnappliedEntries>,
     lease: Mutex<Lease>,
@@ -64,12 +64,12 @@ pub struct ReadLease {
 
 impl ReadLease {
     /// Starts without a lease.
-    pub fn new(replica: Arc<Replica>, tail: Arc<UnappliedEntries>) -> ReadLease {
+    pub(crate) fn new(replica: Arc<Replica>, tail: Arc<UnappliedEntries>) -> ReadLease {
         ReadLease { replica, tail, lease: Mutex::default(), indexes: Mutex::default(), denied_until: Mutex::default() }
     }
 
     /// Records a granted lease. `sent` is the [`steady_now`] time at which it was requested.
-    pub fn note_granted(&self, sent: Duration, index: u64) {
+    pub(crate) fn note_granted(&self, sent: Duration, index: u64) {
         let mut lease = self.lease.lock();
         if sent + LEASE_DURATION > lease.until {
             *lease = Lease::new(sent, steady_now(), index);
@@ -82,31 +82,31 @@ impl ReadLease {
     }
 
     /// Records that a lease was denied. That counts from the reply, or it would reach a distant member expired.
-    pub fn note_denied(&self) {
+    pub(crate) fn note_denied(&self) {
         *self.denied_until.lock() = steady_now() + LEASE_DURATION;
     }
 
     /// Whether this member lacks a lease only because it was denied. Others' commits then do not wait for its log.
-    pub fn is_denied(&self) -> bool {
+    pub(crate) fn is_denied(&self) -> bool {
         let now = steady_now();
         let was_denied = now < *self.denied_until.lock();
         was_denied && now >= self.lease.lock().until
     }
 
     /// Records a read index that was requested at `sent`.
-    pub fn note_read_index(&self, sent: Duration, index: u64) {
+    pub(crate) fn note_read_index(&self, sent: Duration, index: u64) {
         self.indexes.lock().note(index, sent, steady_now());
     }
 
     /// Whether this member has applied all that was committed at some moment within `MAX_INDEX_AGE`.
-    pub fn has_applied_recent_index(&self) -> bool {
+    pub(crate) fn has_applied_recent_index(&self) -> bool {
         let applied = self.replica.applied();
         self.indexes.lock().is_reached(applied, steady_now())
     }
 
     /// Whether the delegation that the local state shows for this member is certainly still valid: the lease holds, and
     /// no unapplied entry may revoke the delegation.
-    pub fn is_delegation_valid(&self) -> bool {
+    pub(crate) fn is_delegation_valid(&self) -> bool {
         let lease = *self.lease.lock();
         let (end, recalled) = self.tail.end_and_recalled();
         // Read the clock after the log end, so that the lease covers the moment of that read.
@@ -115,13 +115,13 @@ impl ReadLease {
 
     /// Waits briefly for entries that may revoke the delegation to be applied, then returns
     /// [`Self::is_delegation_valid`].
-    pub fn await_delegation_valid(&self) -> bool {
+    pub(crate) fn await_delegation_valid(&self) -> bool {
         let (_, recalled) = self.tail.end_and_recalled();
         (recalled == 0 || self.replica.wait_applied(recalled - 1, LEASE_DURATION)) && self.is_delegation_valid()
     }
 
     /// Decides what a read of `interest` must wait for.
-    pub fn check(&self, interest: ReadSet<'_>) -> ReadCheck {
+    pub(crate) fn check(&self, interest: ReadSet<'_>) -> ReadCheck {
         let lease = *self.lease.lock();
         let end = self.tail.end().max(lease.index);
         // Read the clock after the log end, so that the lease covers the moment of that read.

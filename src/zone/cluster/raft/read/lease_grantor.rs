@@ -28,9 +28,9 @@ use super::distant_readers::DistantReaders;
 use crate::cluster::raft::log::entry::{MemberId, Vote};
 
 /// How long the holder may use a lease, counted from its request. All builds must agree on this.
-pub const LEASE_DURATION: Duration = Duration::from_millis(300);
+pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(300);
 /// How long the leader honours a lease, counted from the grant. The margin covers clock drift.
-pub const GRANT_DURATION: Duration = Duration::from_millis(375);
+const GRANT_DURATION: Duration = Duration::from_millis(375);
 /// A holder that delays a commit for this long, beyond its usual round trip, is denied further leases for a while.
 const SLOW_HOLDER: Duration = Duration::from_millis(100);
 /// How long a slow holder is denied leases. Meanwhile it reads through ReadIndex.
@@ -38,14 +38,14 @@ const DENIAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// A monotonic time that includes suspend (`CLOCK_BOOTTIME`).
 #[cfg(not(test))]
-pub fn steady_now() -> Duration {
+pub(crate) fn steady_now() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs() as u32)
 }
 
 /// A monotonic time that follows tokio's clock, which the simulator controls.
 #[cfg(test)]
-pub fn steady_now() -> Duration {
+pub(crate) fn steady_now() -> Duration {
     static BEGAN: OnceLock<std::time::Instant> = OnceLock::new();
     let began = *BEGAN.get_or_init(std::time::Instant::now);
     // The offset keeps the result positive in a simulation whose clock is behind `BEGAN`.
@@ -79,7 +79,7 @@ type Others = Box<dyn Fn() -> Vec<MemberId> + Send + Sync>;
 
 /// The read leases that one member has granted as the leader of a group.
 #[derive(Default)]
-pub struct ReadLeaseGrantor {
+pub(crate) struct ReadLeaseGrantor {
     state: Mutex<State>,
     acked: Notify,
     others: OnceLock<Others>,
@@ -98,7 +98,7 @@ impl State {
 
 impl ReadLeaseGrantor {
     /// Sets the function that lists the other members, according to the newest membership entry.
-    pub fn set_members(&self, others: Others) {
+    pub(crate) fn set_members(&self, others: Others) {
         let _ = self.others.set(others);
     }
 
@@ -121,7 +121,7 @@ impl ReadLeaseGrantor {
 
     /// Grants a lease to a voter, unless it was recently slow. Returns one past the last index that may already have
     /// committed without that voter.
-    pub fn grant(&self, member: MemberId) -> Option<u64> {
+    pub(crate) fn grant(&self, member: MemberId) -> Option<u64> {
         let now = steady_now();
         let mut state = self.state.lock();
         let lease = state.members.entry(member).or_default();
@@ -133,12 +133,12 @@ impl ReadLeaseGrantor {
     }
 
     /// Whether a member may hold a lease.
-    pub fn holds(&self, member: MemberId) -> bool {
+    pub(crate) fn holds(&self, member: MemberId) -> bool {
         self.state.lock().members.get(&member).is_some_and(|lease| lease.until > steady_now())
     }
 
     /// Records that `member` has acknowledged the log up to `index`, in reply to a request sent with `vote`.
-    pub fn acked(&self, vote: Vote, member: MemberId, index: u64) {
+    pub(crate) fn acked(&self, vote: Vote, member: MemberId, index: u64) {
         let mut state = self.state.lock();
         self.lead(&mut state, vote, steady_now());
         if state.vote != vote {
@@ -156,7 +156,7 @@ impl ReadLeaseGrantor {
     }
 
     /// Waits until every lease holder has the entry at `index` or its lease has expired, so that the entry may commit.
-    pub async fn wait_for_holders(&self, index: u64) {
+    pub(crate) async fn wait_for_holders(&self, index: u64) {
         let began = steady_now();
         loop {
             let mut acked = std::pin::pin!(self.acked.notified());

@@ -1,9 +1,9 @@
 //! The read path: linearizable reads through a read lease, or through ReadIndex when there is no lease.
 
-pub mod barrier;
+pub(super) mod barrier;
 mod distant_readers;
-pub mod lease;
-pub mod lease_grantor;
-pub mod outage;
-pub mod read_index;
-pub mod recent_indexes;
+pub(super) mod lease;
+pub(super) mod lease_grantor;
+pub(super) mod outage;
+pub(super) mod read_index;
+pub(super) mod recent_indexes;

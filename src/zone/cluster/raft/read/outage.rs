@@ -16,7 +16,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Whether reads currently skip the read barrier and use the local replica.
 #[derive(Clone, Default)]
-pub struct Outage {
+pub(crate) struct Outage {
     state: Arc<Mutex<State>>,
     /// Held during a search, so that concurrent readers wait for its result.
     search: Arc<Mutex<Search>>,
@@ -41,7 +41,7 @@ struct State {
 impl Outage {
     /// Records that no quorum responds, although the voters in `listening` accept connections. Returns whether the
     /// caller must start a background probe, which calls [`Outage::end`] once a quorum can be reached.
-    pub fn begin(&self, group: &GroupStatus, listening: BTreeSet<MemberId>) -> bool {
+    pub(super) fn begin(&self, group: &GroupStatus, listening: BTreeSet<MemberId>) -> bool {
         *self.search.lock() = Search { listening, ended: None };
         let mut state = self.state.lock();
         (state.is_active, state.lost_contact) = (true, !is_in_contact(group));
@@ -49,13 +49,13 @@ impl Outage {
     }
 
     /// The background probe has succeeded and stops.
-    pub fn end(&self) {
+    pub(super) fn end(&self) {
         *self.state.lock() = State::default();
     }
 
     /// Whether a read skips the barrier. Renewed contact ends the outage without waiting for the probe, because
     /// other members can commit changes from that moment on.
-    pub fn is_active(&self, group: impl FnOnce() -> GroupStatus) -> bool {
+    pub(crate) fn is_active(&self, group: impl FnOnce() -> GroupStatus) -> bool {
         let mut state = self.state.lock();
         if state.is_active {
             let in_contact = is_in_contact(&group());
@@ -66,13 +66,13 @@ impl Outage {
     }
 
     /// Makes the next [`Outage::confirm`] search again.
-    pub fn expire_search(&self) {
+    pub(crate) fn expire_search(&self) {
         self.search.lock().ended = None;
     }
 
     /// Whether the outage still lasts. It ends if `search` finds a voter that accepts connections, other than those
     /// that it is given. The probe would notice that only after its reconnect backoff.
-    pub fn confirm(&self, search: impl FnOnce(&BTreeSet<MemberId>) -> BTreeSet<MemberId>) -> bool {
+    pub(crate) fn confirm(&self, search: impl FnOnce(&BTreeSet<MemberId>) -> BTreeSet<MemberId>) -> bool {
         let mut last = self.search.lock();
         if last.ended.is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL) {
             if !search(&last.listening).is_empty() {
@@ -85,7 +85,7 @@ impl Outage {
 }
 
 /// Whether the leader, or on the leader a quorum, was heard from recently.
-pub fn is_in_contact(group: &GroupStatus) -> bool {
+pub(crate) fn is_in_contact(group: &GroupStatus) -> bool {
     group.leader.is_some() && group.role != Role::Stopped && group.quorum_silent.is_none_or(|silent| silent < RECENT)
 }
 

@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex};
 
 /// Runs one ReadIndex request at a time and shares its result.
 #[derive(Default)]
-pub struct ReadIndexBatcher {
+pub(crate) struct ReadIndexBatcher {
     state: Mutex<State>,
     finished: Condvar,
 }
@@ -28,7 +28,7 @@ struct State {
 impl ReadIndexBatcher {
     /// Returns the index from a request that started after this call did: either this caller's `request` or another's.
     /// Waits for other callers' requests no longer than `until`.
-    pub fn request(&self, until: Instant, request: impl FnOnce() -> Result<u64>) -> Result<u64> {
+    pub(crate) fn request(&self, until: Instant, request: impl FnOnce() -> Result<u64>) -> Result<u64> {
         let mut state = self.state.lock();
         let mine = state.started + 1;
         self.finished.wait_while_until(&mut state, |state| state.in_flight && state.succeeded < mine, until);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::lease_grantor::LEASE_DURATION;
 
 /// The longest that a read index counts as recent, from its request.
-pub const MAX_INDEX_AGE: Duration = Duration::from_secs(2);
+pub(crate) const MAX_INDEX_AGE: Duration = Duration::from_secs(2);
 /// The time for the next index to be applied once it has arrived.
 const APPLY_MARGIN: Duration = Duration::from_millis(50);
 /// How many indexes are kept. An older one serves until a newer one is applied.
@@ -24,11 +24,11 @@ struct Reply {
 
 /// The last read indexes that this member has received. Times are those of `steady_now`.
 #[derive(Default)]
-pub struct RecentIndexes(VecDeque<Reply>);
+pub(crate) struct RecentIndexes(VecDeque<Reply>);
 
 impl RecentIndexes {
     /// Records an index that was requested at `sent`.
-    pub fn note(&mut self, index: u64, sent: Duration, now: Duration) {
+    pub(super) fn note(&mut self, index: u64, sent: Duration, now: Duration) {
         if self.0.len() == MAX_INDEXES {
             self.0.pop_front();
         }
@@ -40,7 +40,7 @@ impl RecentIndexes {
     }
 
     /// Whether `applied` has reached an index that has not expired.
-    pub fn is_reached(&self, applied: u64, now: Duration) -> bool {
+    pub(super) fn is_reached(&self, applied: u64, now: Duration) -> bool {
         self.0.iter().any(|reply| applied >= reply.index && now < reply.until)
     }
 }

@@ -30,19 +30,19 @@ pub(crate) enum Condition {
 
 impl Condition {
     /// The command that carries the condition.
-    pub fn to_command(&self) -> Result<Command> {
+    pub(crate) fn to_command(&self) -> Result<Command> {
         Ok(Command::CompareSys { key: KEY.to_owned(), expect: Some(model::encode(self)?.to_vec()), value: None })
     }
 
     /// The condition that a command carries, if any.
-    pub fn of(command: &Command) -> Option<Condition> {
+    pub(crate) fn of(command: &Command) -> Option<Condition> {
         match command {
             Command::CompareSys { key, expect: Some(bytes), .. } if key == KEY => model::decode(KEY, bytes).ok(),
             _ => None,
         }
     }
 
-    pub fn holds(&self, state: &dyn MetaRead) -> Result<bool> {
+    pub(super) fn holds(&self, state: &dyn MetaRead) -> Result<bool> {
         match *self {
             Condition::Unchanged { ino, ctime } => Ok(state.inode(ino)?.is_some_and(|inode| inode.ctime == ctime)),
             Condition::Unused { ino, ctime } => {
@@ -57,7 +57,7 @@ impl Condition {
 
     /// If the condition does not hold, returns the write of that record. The replica applies that in
     /// place of the command, which it fails.
-    pub fn refusal(&self, state: &dyn MetaRead) -> Result<Option<Applied>> {
+    pub(crate) fn refusal(&self, state: &dyn MetaRead) -> Result<Option<Applied>> {
         if self.holds(state)? {
             return Ok(None);
         }

@@ -35,17 +35,17 @@ enum Source {
 
 impl OldText {
     /// Notes where a file's content is now, without reading it.
-    pub fn of(zone: &dyn Zone, ino: Ino) -> Result<OldText> {
+    pub(super) fn of(zone: &dyn Zone, ino: Ino) -> Result<OldText> {
         read(zone, |state| OldText::in_state(state, ino))
     }
 
     /// Notes where a file's content is in one state of its zone.
-    pub fn in_state(state: &dyn MetaRead, ino: Ino) -> Result<OldText> {
+    pub(super) fn in_state(state: &dyn MetaRead, ino: Ino) -> Result<OldText> {
         OldText::with_extents(state, ino, MAX_EXTENTS)
     }
 
     /// Notes where a file's content is, unless that takes `max_extents` or more.
-    pub fn with_extents(state: &dyn MetaRead, ino: Ino, max_extents: usize) -> Result<OldText> {
+    pub(super) fn with_extents(state: &dyn MetaRead, ino: Ino, max_extents: usize) -> Result<OldText> {
         let Inode { size, mtime, allocated, .. } = state.inode(ino)?.ok_or(Error::Stale)?;
         let stored = machine::extents(state, ino, 0, size, max_extents)?;
         let mut source = Source::Unavailable("it is too large".into());
@@ -65,7 +65,7 @@ impl OldText {
     }
 
     /// Copies the text into memory, if it is small and on this node's disk.
-    pub fn copy_if_cheap(&mut self, content: &dyn ContentStore) {
+    pub(super) fn copy_if_cheap(&mut self, content: &dyn ContentStore) {
         if self.size > COPY_BYTES || self.blobs().any(|blob| !blob.is_some() || content.is_remote(blob)) {
             return;
         }
@@ -82,23 +82,23 @@ impl OldText {
     }
 
     /// Whether reading the text needs its blobs.
-    pub fn needs_blobs(&self) -> bool {
+    pub(crate) fn needs_blobs(&self) -> bool {
         matches!(self.source, Source::Extents(_))
     }
 
     /// The blobs that reading the text needs.
-    pub fn blobs(&self) -> impl Iterator<Item = BlobId> {
+    pub(super) fn blobs(&self) -> impl Iterator<Item = BlobId> {
         let extents = if let Source::Extents(extents) = &self.source { extents.as_slice() } else { &[] };
         extents.iter().map(|(_, extent)| extent.blob)
     }
 
     /// Whether the file still has this text.
-    pub fn is_in(&self, inode: &Inode) -> bool {
+    pub(super) fn is_in(&self, inode: &Inode) -> bool {
         inode.size == self.size && inode.mtime == self.mtime
     }
 
     /// Whether two versions are known to be equal without reading them: both are absent, or have the same extents.
-    pub fn is_same_version(one: Option<&OldText>, other: Option<&OldText>) -> bool {
+    pub(super) fn is_same_version(one: Option<&OldText>, other: Option<&OldText>) -> bool {
         let (Some(one), Some(other)) = (one, other) else { return one.is_none() && other.is_none() };
         match (&one.source, &other.source) {
             (Source::Extents(these), Source::Extents(those)) => one.size == other.size && these == those,
@@ -107,23 +107,23 @@ impl OldText {
     }
 
     /// The memory that its copy takes, if it has one.
-    pub fn copied_bytes(&self) -> u64 {
+    pub(super) fn copied_bytes(&self) -> u64 {
         if let Source::Copy(bytes) = &self.source { bytes.len() as u64 } else { 0 }
     }
 
     /// Why the text cannot be kept, if that is known.
-    pub fn unavailable_reason(&self) -> Option<&str> {
+    pub(crate) fn unavailable_reason(&self) -> Option<&str> {
         if let Source::Unavailable(reason) = &self.source { Some(reason) } else { None }
     }
 
     /// This version without its content, which `error` has made unreadable.
-    pub fn lost_to(&self, error: &Error) -> OldText {
+    pub(super) fn lost_to(&self, error: &Error) -> OldText {
         let reason = if *error == Error::NotFound { "its space was freed".to_owned() } else { error.to_string() };
         OldText { source: Source::Unavailable(reason), ..*self }
     }
 
     /// Returns a part of the text, with zeros for its holes.
-    pub fn read_range(&self, content: &dyn ContentStore, range: Range<u64>) -> Result<Vec<u8>> {
+    pub(super) fn read_range(&self, content: &dyn ContentStore, range: Range<u64>) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.within(&range).read(content, &mut |offset, piece| {
             bytes.resize(offset as usize, 0);
@@ -158,7 +158,11 @@ impl OldText {
     }
 
     /// Passes the text to `write` in order, with the offset of each piece. Holes are left out.
-    pub fn read(&self, content: &dyn ContentStore, write: &mut dyn FnMut(u64, &[u8]) -> Result<()>) -> Result<()> {
+    pub(crate) fn read(
+        &self,
+        content: &dyn ContentStore,
+        write: &mut dyn FnMut(u64, &[u8]) -> Result<()>,
+    ) -> Result<()> {
         let extents = match &self.source {
             Source::Copy(bytes) => return write(0, bytes),
             Source::Extents(extents) => extents,

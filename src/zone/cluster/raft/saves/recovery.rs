@@ -45,7 +45,7 @@ pub(crate) struct Recovery<'a> {
 
 impl Recovery<'_> {
     /// Does what is due. Returns whether it must be called again soon.
-    pub fn run(&self) -> Result<bool> {
+    pub(crate) fn run(&self) -> Result<bool> {
         let unfinished = &self.zone.unfinished;
         unfinished.reserve_space();
         let mut has_work = false;

@@ -135,7 +135,7 @@ pub(crate) struct StaleReads {
 }
 
 impl StaleReads {
-    pub fn is_active(&self) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         self.is_active.load(Ordering::Acquire)
     }
 
@@ -150,7 +150,7 @@ impl StaleReads {
     }
 
     /// Records that the barrier was skipped for the file `ino`, or for a missing name in the directory `ino`.
-    pub fn skipped(&self, ino: Ino, name: Option<&[u8]>) {
+    pub(crate) fn skipped(&self, ino: Ino, name: Option<&[u8]>) {
         let mut marks = self.marks.lock();
         marks.expire(Instant::now());
         self.is_active.store(true, Ordering::Release);
@@ -167,12 +167,12 @@ impl StaleReads {
     }
 
     /// The number of skipped barriers, unless one has passed since.
-    pub fn skipped_barriers(&self) -> Option<u64> {
+    pub(crate) fn skipped_barriers(&self) -> Option<u64> {
         self.marks().filter(|marks| marks.is_behind).map(|marks| marks.skipped_barriers)
     }
 
     /// Records that a barrier has passed, which began after that many were skipped.
-    pub fn caught_up(&self, skipped_barriers: u64, now: Instant) {
+    pub(crate) fn caught_up(&self, skipped_barriers: u64, now: Instant) {
         // This barrier does not cover a read that has skipped its own barrier since this one began.
         let Some(mut marks) = self.marks().filter(|marks| marks.skipped_barriers == skipped_barriers) else { return };
         marks.is_behind = false;
@@ -193,7 +193,7 @@ impl StaleReads {
     }
 
     /// Records another member's command, and the inodes that it has changed.
-    pub fn applied(&self, command: &Command, outcome: &Outcome, inodes: &[Ino]) {
+    pub(crate) fn applied(&self, command: &Command, outcome: &Outcome, inodes: &[Ino]) {
         let Some(mut marks) = self.marks() else { return };
         let removed = outcome.removed.map(|removed| removed.ino);
         match (command.unfenced(), removed) {
@@ -232,7 +232,7 @@ impl StaleReads {
     }
 
     /// Records the changes that a Raft snapshot brings.
-    pub fn replaced(&self, old: &State, new: &dyn MetaRead) -> Result<()> {
+    pub(crate) fn replaced(&self, old: &State, new: &dyn MetaRead) -> Result<()> {
         if !self.is_active() {
             return Ok(());
         }

@@ -56,7 +56,7 @@ fn is_undecided(error: &Error) -> bool {
 
 impl SaveGuard<'_> {
     /// Makes `call`, which is the step `step` of a possible save of `ino`.
-    pub fn run(&self, ino: Ino, step: SaveStep<'_>, call: Call<'_>) -> Result<()> {
+    pub(crate) fn run(&self, ino: Ino, step: SaveStep<'_>, call: Call<'_>) -> Result<()> {
         let stale_reads = &self.zone.replica().stale_reads;
         match step {
             SaveStep::CreateExclusive { parent, name } => {
@@ -312,7 +312,7 @@ impl SaveGuard<'_> {
     }
 
     /// Proposes a command, unless it would destroy a change that its program cannot have seen.
-    pub fn propose(&self, command: &Command) -> Result<Outcome> {
+    pub(crate) fn propose(&self, command: &Command) -> Result<Outcome> {
         if self.served.may_go_offline() {
             return self.propose_in_eventual_zone(command);
         }

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 /// The pins of one zone on this node.
 #[derive(Default)]
-pub struct UndecidedContent {
+pub(crate) struct UndecidedContent {
     pins: Mutex<Vec<Undecided>>,
     /// Wakes [`Recovery`](super::Recovery).
     pub(crate) wake: Arc<Notify>,

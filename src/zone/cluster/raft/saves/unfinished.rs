@@ -62,7 +62,7 @@ impl Record {
 pub(super) struct RecordFile(Option<PathBuf>);
 
 impl RecordFile {
-    pub fn remove(&self) {
+    pub(super) fn remove(&self) {
         if let Some(path) = &self.0
             && let Err(error) = fs::remove_file(path)
             && error.kind() != io::ErrorKind::NotFound
@@ -72,7 +72,7 @@ impl RecordFile {
     }
 
     /// Makes the file survive a power failure, unless it is gone.
-    pub fn sync(&self) {
+    pub(super) fn sync(&self) {
         // These are the file, its directory, and the parent in which `reserve_space` has created that directory.
         for path in self.0.iter().flat_map(|path| path.ancestors().take(3)) {
             if let Err(error) = File::open(path).and_then(|file| file.sync_all()) {
@@ -152,14 +152,14 @@ pub(crate) struct Unfinished {
 
 impl Unfinished {
     /// Keeps the records in `dir`, if given.
-    pub fn new(dir: Option<PathBuf>) -> Unfinished {
+    pub(crate) fn new(dir: Option<PathBuf>) -> Unfinished {
         let undecided = Arc::<UndecidedContent>::default();
         Unfinished { dir, wake: undecided.wake.clone(), undecided, ..Unfinished::default() }
     }
 
     /// Takes over what an earlier process has left. Its saves have failed, unless this process has taken over its open
     /// files too, which `has_handles` says.
-    pub fn load(&self, has_handles: bool) -> Result<()> {
+    pub(crate) fn load(&self, has_handles: bool) -> Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
         let unreadable = |error| Error::from_io(format_args!("read {}", dir.display()), &error);
         self.reserve_space();
@@ -203,7 +203,7 @@ impl Unfinished {
     }
 
     /// The file of the zone's [`Marks`](super::Marks).
-    pub fn marks_path(&self) -> Option<PathBuf> {
+    pub(crate) fn marks_path(&self) -> Option<PathBuf> {
         Some(self.dir.as_ref()?.with_file_name("late-text"))
     }
 
@@ -315,7 +315,7 @@ impl Unfinished {
     }
 
     /// The number of failed saves whose old text is not kept yet.
-    pub fn waiting_texts(&self) -> usize {
+    pub(crate) fn waiting_texts(&self) -> usize {
         self.failed.lock().iter().filter(|failed| matches!(failed.cleanup, Cleanup::Keep { .. })).count()
     }
 }

@@ -9,12 +9,12 @@ use nix::unistd::{Group, User};
 const NUMBER_PREFIX: char = ':';
 
 /// The name by which other members know a local id.
-pub fn name_of(kind: IdKind, id: u32) -> Result<String> {
+pub(super) fn name_of(kind: IdKind, id: u32) -> Result<String> {
     Ok(account(kind, id)?.unwrap_or_else(|| format!("{NUMBER_PREFIX}{id}")))
 }
 
 /// The local id for a name. A bare number matches only an id that has no account here either.
-pub fn id_of(kind: IdKind, name: &str) -> Result<Option<u32>> {
+pub(super) fn id_of(kind: IdKind, name: &str) -> Result<Option<u32>> {
     if let Some(number) = name.strip_prefix(NUMBER_PREFIX) {
         let Some(id) = number.parse().ok().filter(|id| ![0, u32::MAX].contains(id)) else { return Ok(None) };
         return Ok(account(kind, id)?.is_none().then_some(id));

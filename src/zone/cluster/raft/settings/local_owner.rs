@@ -37,29 +37,29 @@ impl Account {
 
 /// The zone's owner, and who that is on this machine.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub struct Choice {
+pub(crate) struct Choice {
     pub stored: Account,
     pub local: Account,
 }
 
-pub struct LocalOwner {
+pub(crate) struct LocalOwner {
     path: Option<PathBuf>,
     choice: RwLock<Option<Choice>>,
 }
 
 impl LocalOwner {
     /// Reads the choice from the zone's directory, if there is one.
-    pub fn load(dir: Option<&Path>) -> Result<LocalOwner> {
+    pub(crate) fn load(dir: Option<&Path>) -> Result<LocalOwner> {
         let path = dir.map(|dir| dir.join(FILE));
         let choice = path.as_deref().map_or(Ok(None), read)?;
         Ok(LocalOwner { path, choice: RwLock::new(choice) })
     }
 
-    pub fn get(&self) -> Option<Choice> {
+    pub(super) fn get(&self) -> Option<Choice> {
         *self.choice.read()
     }
 
-    pub fn set(&self, choice: Option<Choice>) -> Result<()> {
+    pub(super) fn set(&self, choice: Option<Choice>) -> Result<()> {
         let mut current = self.choice.write();
         if let Some(path) = &self.path {
             AtomicFile::new(path)
@@ -71,7 +71,7 @@ impl LocalOwner {
     }
 
     /// Adds the choice to the mapping that all members share.
-    pub fn apply(&self, shared: Option<Owners>) -> Option<Owners> {
+    pub(crate) fn apply(&self, shared: Option<Owners>) -> Option<Owners> {
         let Some(choice) = self.get() else { return shared };
         Some(match shared {
             Some(Owners::Sole { .. }) => Owners::Sole { uid: choice.local.uid, gid: choice.local.gid },

@@ -30,7 +30,7 @@ const RECORD_ATTEMPTS: usize = 16;
 type Translations<T> = Cache<(IdKind, u32), (Instant, T)>;
 
 /// The [`IdMap`] of a zone with [`ZoneIds::Names`].
-pub struct NameMap {
+pub(crate) struct NameMap {
     replica: Arc<Replica>,
     proposals: Arc<ProposalQueue>,
     local: Translations<Option<u32>>,
@@ -39,12 +39,12 @@ pub struct NameMap {
 
 impl NameMap {
     /// Creates the map of a zone.
-    pub fn new(replica: Arc<Replica>, proposals: Arc<ProposalQueue>) -> NameMap {
+    pub(crate) fn new(replica: Arc<Replica>, proposals: Arc<ProposalQueue>) -> NameMap {
         NameMap { replica, proposals, local: Cache::new(CACHE_ENTRIES), stored: Cache::new(CACHE_ENTRIES) }
     }
 
     /// Records a name for each id in the zone's files, which were copied from `source` with their ids.
-    pub fn name_imported(&self, source: &dyn MetaRead) -> Result<()> {
+    pub(super) fn name_imported(&self, source: &dyn MetaRead) -> Result<()> {
         let has_names = ZoneSettings::read(source)?.ids == ZoneIds::Names;
         for (kind, id) in self.ids_in_use()? {
             let value = match has_names {

@@ -15,17 +15,17 @@ pub(crate) struct SharedMemory {
 
 impl SharedMemory {
     /// Creates caches of `cache_bytes`, and a budget of `memtable_bytes` for changes that are not flushed.
-    pub fn new(cache_bytes: u64, memtable_bytes: u64) -> Arc<SharedMemory> {
+    pub(crate) fn new(cache_bytes: u64, memtable_bytes: u64) -> Arc<SharedMemory> {
         Arc::new(SharedMemory { caches: Caches::new(cache_bytes), memtable_bytes, shares: AtomicU64::new(0) })
     }
 
     /// Returns empty caches for one state.
-    pub fn caches(&self) -> Caches {
+    pub(super) fn caches(&self) -> Caches {
         self.caches.share()
     }
 
     /// Takes part in the memtable budget, until the result is dropped.
-    pub fn share(self: &Arc<Self>) -> MemtableShare {
+    pub(super) fn share(self: &Arc<Self>) -> MemtableShare {
         self.shares.fetch_add(1, Ordering::Relaxed);
         MemtableShare(self.clone())
     }
@@ -35,7 +35,7 @@ impl SharedMemory {
 pub(crate) struct MemtableShare(Arc<SharedMemory>);
 
 impl MemtableShare {
-    pub fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         self.0.memtable_bytes / self.0.shares.load(Ordering::Relaxed).max(1)
     }
 }

@@ -10,7 +10,7 @@ use crate::cluster::raft::log::entry::Position;
 use crate::replica::{Caches, Reader, State, View};
 
 /// Setting this `sys` key makes every member hash its state after that entry. The value is the time, in Unix seconds.
-pub const CHECK_KEY: &str = "check";
+pub(crate) const CHECK_KEY: &str = "check";
 
 /// Hands the states that are to be hashed from the apply loop to the task that hashes them.
 #[derive(Default)]
@@ -37,13 +37,13 @@ impl StateChecks {
     }
 
     /// Takes the state that waits to be hashed.
-    pub fn take(&self) -> Option<CheckedState> {
+    pub(crate) fn take(&self) -> Option<CheckedState> {
         self.kept.lock().take()
     }
 }
 
 /// A state that later entries do not change, so that it can be hashed while they are applied.
-pub struct CheckedState {
+pub(crate) struct CheckedState {
     /// The number of entries that it includes.
     pub applied: u64,
     view: View,
@@ -55,8 +55,8 @@ impl CheckedState {
         CheckedState { applied: last.index + 1, view: state.view.read_recursive().copy() }
     }
 
-    /// Computes the [`crate::digest`].
-    pub fn digest(&self) -> Result<u128> {
-        crate::digest(&Reader { view: &self.view, caches: &Caches::new(0) })
+    /// Computes the [`crate::digest::digest`].
+    pub(crate) fn digest(&self) -> Result<u128> {
+        crate::digest::digest(&Reader { view: &self.view, caches: &Caches::new(0) })
     }
 }

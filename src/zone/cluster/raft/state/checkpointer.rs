@@ -22,7 +22,7 @@ pub(crate) struct Checkpointer {
 
 impl Checkpointer {
     /// Starts the task. It writes a checkpoint once the replica has not changed for `idle`.
-    pub fn start(replica: &Arc<Replica>, idle: Duration, runtime: &Handle) -> Checkpointer {
+    pub(crate) fn start(replica: &Arc<Replica>, idle: Duration, runtime: &Handle) -> Checkpointer {
         let slot = Arc::new(Mutex::new(Some(replica.clone())));
         let task_slot = slot.clone();
         let changed = replica.unflushed().clone();
@@ -46,7 +46,7 @@ impl Checkpointer {
     }
 
     /// Ends the task, and waits for a flush in progress.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.task.abort();
         *self.slot.lock() = None;
     }

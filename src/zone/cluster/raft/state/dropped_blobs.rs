@@ -20,26 +20,26 @@ pub(crate) struct DroppedBlobs {
 
 impl DroppedBlobs {
     /// Whether blobs must not be dropped, because the zone is damaged and may yet need them.
-    pub fn is_suspended(&self) -> bool {
+    pub(crate) fn is_suspended(&self) -> bool {
         self.is_suspended.load(Ordering::Acquire)
     }
 
-    pub fn set_suspended(&self, is_suspended: bool) {
+    pub(crate) fn set_suspended(&self, is_suspended: bool) {
         self.is_suspended.store(is_suspended, Ordering::Release);
     }
 
-    pub fn note(&self, blob: BlobId) {
+    pub(super) fn note(&self, blob: BlobId) {
         let mut blobs = self.blobs.lock();
         if blobs.len() < MAX_BLOBS {
             blobs.insert(blob);
         }
     }
 
-    pub fn list(&self) -> BTreeSet<BlobId> {
+    pub(crate) fn list(&self) -> BTreeSet<BlobId> {
         self.blobs.lock().clone()
     }
 
-    pub fn forget(&self, deleted: &BTreeSet<BlobId>) {
+    pub(crate) fn forget(&self, deleted: &BTreeSet<BlobId>) {
         self.blobs.lock().retain(|blob| !deleted.contains(blob));
     }
 }

@@ -1,13 +1,13 @@
 //! The replicated state machine: applying committed entries, and transferring the result as a Raft snapshot.
 
-pub mod budget;
-pub mod check;
-pub mod checkpointer;
+pub(super) mod budget;
+pub(super) mod check;
+pub(super) mod checkpointer;
 mod dropped_blobs;
-pub mod listener;
-pub mod proposers;
-pub mod replica;
-pub mod settings;
-pub mod snapshot;
-pub mod versions;
-pub mod witness;
+pub(super) mod listener;
+pub(super) mod proposers;
+pub(super) mod replica;
+pub(super) mod settings;
+pub(super) mod snapshot;
+pub(super) mod versions;
+pub(super) mod witness;

@@ -23,7 +23,7 @@ pub fn journal_proposer(state: &dyn MetaRead, entry: u64) -> Result<Option<Strin
 }
 
 /// Adds a note for each entry that a command adds, and deletes those of the entries that it deletes.
-pub fn note(applied: &mut Applied, by: MemberId, membership: &Membership) {
+pub(super) fn note(applied: &mut Applied, by: MemberId, membership: &Membership) {
     let mut notes = Vec::new();
     for (table, written, value) in &applied.writes {
         if *table == Table::Sys
@@ -59,9 +59,9 @@ mod tests {
         let state = || store.snapshot().unwrap();
         write(JournalState::entry_key(7), Some(Bytes::new()));
         assert_eq!(journal_proposer(&*state(), 7).unwrap(), Some(MemberId(1).to_string()));
-        let digest = crate::digest(&*state()).unwrap();
+        let digest = crate::digest::digest(&*state()).unwrap();
         write(key(8), Some(Bytes::from("another")));
-        assert_eq!(crate::digest(&*state()).unwrap(), digest);
+        assert_eq!(crate::digest::digest(&*state()).unwrap(), digest);
         write(JournalState::entry_key(7), None);
         assert_eq!(journal_proposer(&*state(), 7).unwrap(), None);
     }

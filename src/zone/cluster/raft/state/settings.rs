@@ -12,14 +12,13 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::store::records::{SETTING, Setting};
 
 /// The `sys` key of the [`ZoneMode`].
-pub const MODE_KEY: &str = "zone/mode";
+pub(crate) const MODE_KEY: &str = "zone/mode";
 /// The `sys` key of the [`ZoneIds`].
-pub const IDS_KEY: &str = "zone/ids";
+pub(crate) const IDS_KEY: &str = "zone/ids";
 
 /// When a change to a zone returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ZoneMode {
     /// Once a quorum has it.
     #[default]
@@ -32,7 +31,7 @@ pub enum ZoneMode {
 
 impl ZoneMode {
     /// All modes.
-    pub const ALL: &[ZoneMode] = &[ZoneMode::Strong, ZoneMode::Fast, ZoneMode::Eventual];
+    const ALL: &[ZoneMode] = &[ZoneMode::Strong, ZoneMode::Fast, ZoneMode::Eventual];
 
     /// The mode's name, as it is typed and stored.
     pub fn name(self) -> &'static str {
@@ -49,7 +48,7 @@ impl ZoneMode {
     }
 
     /// Whether every member takes write delegations.
-    pub fn delegates(self) -> bool {
+    pub(crate) fn delegates(self) -> bool {
         match self {
             ZoneMode::Strong => false,
             ZoneMode::Fast | ZoneMode::Eventual => true,
@@ -66,7 +65,6 @@ impl fmt::Display for ZoneMode {
 /// What the user and group ids of a zone mean on each member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ZoneIds {
     /// The same numbers on every member.
     #[default]
@@ -79,7 +77,7 @@ pub enum ZoneIds {
 
 impl ZoneIds {
     /// All mappings.
-    pub const ALL: &[ZoneIds] = &[ZoneIds::Own, ZoneIds::Names, ZoneIds::Numeric];
+    const ALL: &[ZoneIds] = &[ZoneIds::Own, ZoneIds::Names, ZoneIds::Numeric];
 
     /// The mapping's name, as it is typed and stored.
     pub fn name(self) -> &'static str {
@@ -104,7 +102,6 @@ impl fmt::Display for ZoneIds {
 
 /// The settings of a zone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct ZoneSettings {
     /// When a change returns.
     pub mode: ZoneMode,

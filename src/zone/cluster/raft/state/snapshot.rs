@@ -38,7 +38,7 @@ impl Outgoing {
     }
 
     /// Sends only the records of `state` that a witness keeps.
-    pub fn to_witness(state: Arc<dyn MetaSnapshot>) -> Outgoing {
+    pub(crate) fn to_witness(state: Arc<dyn MetaSnapshot>) -> Outgoing {
         Outgoing { to_witness: true, ..Outgoing::new(state) }
     }
 
@@ -90,7 +90,7 @@ impl Incoming {
     }
 
     /// Receives into an empty metastore, dropping the records that a witness does not keep.
-    pub fn at_witness(staged: Arc<dyn Metastore>) -> Incoming {
+    pub(super) fn at_witness(staged: Arc<dyn Metastore>) -> Incoming {
         Incoming { staged, at_witness: true }
     }
 
@@ -111,7 +111,7 @@ impl Incoming {
     }
 
     /// Makes the received state durable and returns its metastore.
-    pub fn finish(self) -> Result<Arc<dyn Metastore>> {
+    pub(crate) fn finish(self) -> Result<Arc<dyn Metastore>> {
         self.staged.commit(&WriteBatch::default(), Durability::Durable)?;
         Ok(self.staged)
     }
@@ -148,7 +148,7 @@ mod tests {
         }
         assert!(pieces > 3, "{pieces} pieces");
         let to = into.finish().unwrap();
-        let digest = |store: &Arc<dyn Metastore>| crate::digest(&*store.snapshot().unwrap()).unwrap();
+        let digest = |store: &Arc<dyn Metastore>| crate::digest::digest(&*store.snapshot().unwrap()).unwrap();
         assert_eq!(digest(&from), digest(&to));
     }
 

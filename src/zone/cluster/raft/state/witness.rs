@@ -10,20 +10,20 @@ use nexus_kernel::{Command, Table};
 
 /// The `sys` key of the log index (a `u64`) that every member other than witnesses has reached. A witness retains the
 /// later entries, because it may be the only member that can pass them on.
-pub const EVERYWHERE_KEY: &str = "zone/everywhere";
+pub(crate) const EVERYWHERE_KEY: &str = "zone/everywhere";
 
 /// The key prefixes of the records that a witness keeps.
 const KEPT: [&str; 9] =
     ["zone/", "member/", "pin/", "version/", "opening/", "invite/", "session/", "joining/", "leaving/"];
 
 /// Whether a witness keeps a record.
-pub fn keeps(table: Table, key: &[u8]) -> bool {
+pub(super) fn keeps(table: Table, key: &[u8]) -> bool {
     let kept = |prefix: &&str| key.starts_with(prefix.as_bytes());
     table == Table::Sys && (key == APPLIED_KEY.as_bytes() || KEPT.iter().any(kept))
 }
 
 /// Whether a witness applies a command, which it does if the command changes only records that witnesses keep.
-pub fn takes(command: &Command) -> bool {
+pub(super) fn takes(command: &Command) -> bool {
     match command {
         Command::SetSys { key, .. } | Command::CompareSys { key, .. } => {
             keeps(Table::Sys, &nexus_kernel::model::keys::sys(key))
@@ -33,7 +33,7 @@ pub fn takes(command: &Command) -> bool {
 }
 
 /// Removes the writes to records that a witness does not keep.
-pub fn retain_kept(writes: &mut Vec<(Table, Key, Option<bytes::Bytes>)>) {
+pub(super) fn retain_kept(writes: &mut Vec<(Table, Key, Option<bytes::Bytes>)>) {
     writes.retain(|(table, key, _)| keeps(*table, key));
 }
 

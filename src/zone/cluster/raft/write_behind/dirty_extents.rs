@@ -11,14 +11,14 @@ use smallvec::SmallVec;
 use crate::cluster::raft::copies::Span;
 
 /// The bytes and writes at which a layer is full.
-pub const MAX_BYTES: u64 = 16 << 20;
+pub(super) const MAX_BYTES: u64 = 16 << 20;
 const MAX_WRITES: usize = 1024;
 /// Content is sent ahead of its layer in steps of this size.
-pub const SEND_AHEAD_BYTES: u64 = 1 << 20;
+pub(super) const SEND_AHEAD_BYTES: u64 = 1 << 20;
 
 /// Buffered writes to one file, in order, and the extents that they cover.
 #[derive(Clone, Default)]
-pub struct DirtyExtents {
+pub(crate) struct DirtyExtents {
     writes: Vec<FileRange>,
     /// The covered extents, by file offset. Where writes overlap, the newest wins.
     runs: BTreeMap<u64, Extent>,
@@ -39,47 +39,47 @@ pub struct DirtyExtents {
 
 impl DirtyExtents {
     /// Whether the layer changes nothing.
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.writes.is_empty() && self.touched.is_none()
     }
 
     /// Whether the layer changes only `ctime`.
-    pub fn is_touch(&self) -> bool {
+    pub(super) fn is_touch(&self) -> bool {
         self.touched.is_some()
     }
 
     /// Sets `ctime`. Only for a layer without writes.
-    pub fn touch(&mut self, now: Timestamp) {
+    pub(super) fn touch(&mut self, now: Timestamp) {
         self.touched = Some(now);
     }
 
     /// The number of writes, after merging contiguous ones.
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.writes.len()
     }
 
     /// The total bytes written.
-    pub fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Whether further writers must wait.
-    pub fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.bytes >= MAX_BYTES || self.writes.len() >= MAX_WRITES
     }
 
     /// The file handles that the writes came through.
-    pub fn handles(&self) -> &[u64] {
+    pub(super) fn handles(&self) -> &[u64] {
         &self.handles
     }
 
     /// Whether `write` can join the layer. All writes of a layer go to the same store.
-    pub fn takes(&self, write: &FileWrite) -> bool {
+    pub(super) fn takes(&self, write: &FileWrite) -> bool {
         self.writes.is_empty() || self.store == write.store
     }
 
     /// Appends a write.
-    pub fn add(&mut self, write: &FileWrite) {
+    pub(super) fn add(&mut self, write: &FileWrite) {
         let mut at = write.offset;
         for piece in &write.pieces {
             self.cover(at, Extent { len: piece.len, blob: piece.blob, blob_offset: piece.blob_offset });
@@ -104,7 +104,7 @@ impl DirtyExtents {
     }
 
     /// Takes the content that has not been sent ahead, if there is enough of it.
-    pub fn take_unsent(&mut self) -> Option<Vec<Span>> {
+    pub(super) fn take_unsent(&mut self) -> Option<Vec<Span>> {
         if self.bytes - self.sent_bytes < SEND_AHEAD_BYTES {
             return None;
         }
@@ -156,7 +156,7 @@ impl DirtyExtents {
     }
 
     /// The command that commits this layer, unless it is empty.
-    pub fn command(&self, ino: Ino) -> Option<Command> {
+    pub(super) fn command(&self, ino: Ino) -> Option<Command> {
         let (store, kill_privileges, now) = (self.store, self.kill_privileges, self.now);
         if let Some(now) = self.touched {
             return Some(Command::SetAttr { ino, change: AttrChange::default(), now });
@@ -171,7 +171,7 @@ impl DirtyExtents {
     }
 
     /// Applies the layer to an inode. Writes that fill holes count as allocated only once they are committed.
-    pub fn over(&self, below: Inode) -> Inode {
+    pub(super) fn over(&self, below: Inode) -> Inode {
         if let Some(ctime) = self.touched {
             return Inode { ctime, ..below };
         }
@@ -190,13 +190,13 @@ impl DirtyExtents {
     }
 
     /// The layer's extents that start in `from..to`.
-    pub fn runs(&self, from: u64, to: u64) -> impl DoubleEndedIterator<Item = (u64, Extent)> {
+    pub(super) fn runs(&self, from: u64, to: u64) -> impl DoubleEndedIterator<Item = (u64, Extent)> {
         let range = (from < to).then(|| self.runs.range(from..to));
         range.into_iter().flatten().map(|(start, run)| (*start, *run))
     }
 
     /// The parts of a lower extent that this layer does not cover, in order.
-    pub fn uncovered(&self, at: u64, extent: Extent) -> SmallVec<(u64, Extent), 2> {
+    pub(super) fn uncovered(&self, at: u64, extent: Extent) -> SmallVec<(u64, Extent), 2> {
         let (mut left, end, mut from) = (SmallVec::new(), at + extent.len, at);
         let before = self.runs.range(..=at).next_back().map(|(&start, run)| start + run.len);
         from = from.max(before.unwrap_or(0));

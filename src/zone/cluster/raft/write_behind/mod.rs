@@ -34,7 +34,7 @@ use overlay::OverlayState;
 use readers::Readers;
 
 /// How long a write waits for others to be proposed with.
-pub const DELAY: Duration = Duration::from_millis(20);
+pub(super) const DELAY: Duration = Duration::from_millis(20);
 /// How long the thread waits for another write before it exits.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The bytes and writes at which a layer is proposed without further delay.
@@ -44,10 +44,10 @@ const FLUSH_WRITES: usize = 256;
 const MAX_TOTAL_WRITES: usize = 1 << 16;
 
 /// How long a node that is shutting down waits for buffered changes to commit.
-pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The stage below the buffer, which commits its commands.
-pub trait Sink: Send + Sync {
+pub(crate) trait Sink: Send + Sync {
     /// Makes the commands' content durable, proposes them, and waits for all results.
     fn propose_all(&self, commands: &[Command]) -> Vec<Result<Outcome>>;
 
@@ -84,7 +84,7 @@ type Pins = Vec<Box<dyn Send>>;
 type Reader<'a> = dyn FnMut(&dyn MetaRead) -> Result<()> + 'a;
 
 /// The buffered writes of a zone, and the thread that proposes them when they are due.
-pub struct WriteBehindBuffer {
+pub(crate) struct WriteBehindBuffer {
     shared: Arc<Shared>,
 }
 
@@ -196,7 +196,7 @@ impl State {
 
 impl WriteBehindBuffer {
     /// Creates an empty buffer.
-    pub fn new(sink: Arc<dyn Sink>, delay: Duration) -> WriteBehindBuffer {
+    pub(super) fn new(sink: Arc<dyn Sink>, delay: Duration) -> WriteBehindBuffer {
         let shared = Arc::new_cyclic(|this| Shared {
             this: this.clone(),
             sink,
@@ -218,14 +218,14 @@ impl WriteBehindBuffer {
     }
 
     /// Returns an inode with its buffered writes applied. `below` reads it without them.
-    pub fn inode(&self, ino: Ino, below: impl FnOnce() -> Result<Option<Inode>>) -> Result<Option<Inode>> {
+    pub(super) fn inode(&self, ino: Ino, below: impl FnOnce() -> Result<Option<Inode>>) -> Result<Option<Inode>> {
         // Fetch the layers first: a layer retired before this point is already in the state read below.
         let layers = self.shared.layers(ino);
         Ok(below()?.map(|inode| layers.iter().fold(inode, |inode, layer| layer.over(inode))))
     }
 
     /// Runs `read` on the state overlaid with buffered writes. `on` runs its argument in a read transaction.
-    pub fn read(&self, on: impl Fn(&mut Reader<'_>) -> Result<()>, read: &mut Reader<'_>) -> Result<()> {
+    pub(super) fn read(&self, on: impl Fn(&mut Reader<'_>) -> Result<()>, read: &mut Reader<'_>) -> Result<()> {
         loop {
             let retired = self.shared.retired.load(Ordering::SeqCst);
             let mut is_missed = false;
@@ -244,23 +244,23 @@ impl WriteBehindBuffer {
     }
 
     /// The bytes in all layers.
-    pub fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         self.shared.state.lock().files.values().flat_map(File::layers).map(|layer| layer.bytes()).sum()
     }
 
     /// Proposes a file's buffered writes and waits for the result.
-    pub fn settle(&self, ino: Ino) -> Result<()> {
+    pub(super) fn settle(&self, ino: Ino) -> Result<()> {
         if self.shared.is_clean() { Ok(()) } else { self.shared.settle(ino) }
     }
 
     /// Proposes a file's buffered writes together with the command `then`, waits for both, and returns the result of
     /// `then`. Returns `None` if they cannot be combined; the caller must then propose the command itself.
-    pub fn settle_with(&self, ino: Ino, then: &Command) -> Option<Result<Outcome>> {
+    pub(super) fn settle_with(&self, ino: Ino, then: &Command) -> Option<Result<Outcome>> {
         if self.shared.is_clean() { None } else { self.shared.settle_with(ino, then) }
     }
 
     /// Makes all buffered writes due at once, and waits up to `at_most` for them to commit.
-    pub fn flush_within(&self, at_most: Duration) {
+    pub(super) fn flush_within(&self, at_most: Duration) {
         let until = Instant::now() + at_most;
         let mut state = self.shared.state.lock();
         let dirty: Vec<Ino> = state.files.keys().copied().collect();
@@ -278,7 +278,7 @@ impl WriteBehindBuffer {
 
     /// Stops the thread. If it is stuck in a proposal, it exits once that fails. Writes that are still buffered are
     /// rejected.
-    pub fn stop(&self) {
+    pub(super) fn stop(&self) {
         let until = Instant::now() + SHUTDOWN_TIMEOUT;
         let mut state = self.shared.state.lock();
         state.stopping = true;

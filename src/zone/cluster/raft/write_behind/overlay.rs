@@ -12,7 +12,7 @@ use super::Layers;
 use super::dirty_extents::DirtyExtents;
 
 /// Applies the layers to inode reads and to extent scans within one file. All other reads go straight to the state.
-pub struct OverlayState<'a> {
+pub(crate) struct OverlayState<'a> {
     /// The underlying state.
     pub state: &'a dyn MetaRead,
     /// Returns a file's layers.

@@ -14,7 +14,7 @@ use super::{File, Layers, Shared};
 
 /// The active readers, and the retired layers that they still need.
 #[derive(Default)]
-pub struct Readers {
+pub(crate) struct Readers {
     /// The number of active readers for each epoch.
     open: BTreeMap<u64, usize>,
     /// Retired layers, each with the epoch that its retirement began.
@@ -23,7 +23,7 @@ pub struct Readers {
 
 impl Readers {
     /// Retains a retired layer if any reader is active.
-    pub fn keep(&mut self, number: u64, ino: Ino, layer: &Arc<DirtyExtents>) {
+    pub(super) fn keep(&mut self, number: u64, ino: Ino, layer: &Arc<DirtyExtents>) {
         if !self.open.is_empty() {
             self.kept.push_back((number, ino, layer.clone()));
         }
@@ -31,7 +31,7 @@ impl Readers {
 
     /// Whether there are no readers and no retained layers.
     #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.open.is_empty() && self.kept.is_empty()
     }
 
@@ -50,7 +50,7 @@ impl Readers {
 }
 
 /// One reader's registration.
-pub struct ReaderGuard<'a> {
+pub(crate) struct ReaderGuard<'a> {
     shared: &'a Shared,
     /// The reader's epoch; `None` if the buffer was empty.
     since: Option<u64>,
@@ -59,7 +59,7 @@ pub struct ReaderGuard<'a> {
 impl Shared {
     /// Registers a reader whose transaction began after `retired` layers had been retired. Returns `None` if more have
     /// been retired since, because the transaction may lack them.
-    pub fn view(&self, retired: u64) -> Option<ReaderGuard<'_>> {
+    pub(super) fn view(&self, retired: u64) -> Option<ReaderGuard<'_>> {
         let is_current = || self.retired.load(Ordering::SeqCst) == retired;
         if self.is_clean() {
             return is_current().then_some(ReaderGuard { shared: self, since: None });
@@ -74,12 +74,12 @@ impl Shared {
 
 impl ReaderGuard<'_> {
     /// Whether the buffer was empty when the reader started.
-    pub fn is_clean(&self) -> bool {
+    pub(super) fn is_clean(&self) -> bool {
         self.since.is_none()
     }
 
     /// The layers of a file that this reader must see, oldest first.
-    pub fn layers(&self, ino: Ino) -> Layers {
+    pub(super) fn layers(&self, ino: Ino) -> Layers {
         let Some(since) = self.since else { return Layers::new() };
         let state = self.shared.state.lock();
         let retired = state.readers.kept.iter().filter(|(number, of, _)| *of == ino && *number > since);

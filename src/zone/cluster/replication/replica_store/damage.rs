@@ -40,14 +40,14 @@ pub struct ReplicaCheck {
 
 /// The damage that all replicas of a node have reported.
 #[derive(Default)]
-pub struct DamageLog {
+pub(crate) struct DamageLog {
     events: AtomicU64,
     /// The replicas that may have damaged ranges, each with its unreported fault.
     replicas: Mutex<BTreeMap<(ZoneIndex, BlobId), Option<FileFault>>>,
 }
 
 /// One replica's entry in the [`DamageLog`].
-pub struct DamageReporter {
+pub(crate) struct DamageReporter {
     pub log: Arc<DamageLog>,
     pub zone: ZoneIndex,
     pub blob: BlobId,
@@ -55,29 +55,29 @@ pub struct DamageReporter {
 
 impl DamageLog {
     /// A counter that grows whenever damage is found or repaired.
-    pub fn events(&self) -> u64 {
+    pub(super) fn events(&self) -> u64 {
         self.events.load(Ordering::Acquire)
     }
 
     /// The blobs of a zone whose replicas may have damaged ranges.
-    pub fn blobs(&self, zone: ZoneIndex) -> Vec<BlobId> {
+    pub(super) fn blobs(&self, zone: ZoneIndex) -> Vec<BlobId> {
         self.replicas.lock().keys().filter(|(other, _)| *other == zone).map(|(_, blob)| *blob).collect()
     }
 
     /// Removes and returns a replica's unreported fault.
-    pub fn take_fault(&self, zone: ZoneIndex, blob: BlobId) -> Option<FileFault> {
+    pub(super) fn take_fault(&self, zone: ZoneIndex, blob: BlobId) -> Option<FileFault> {
         self.replicas.lock().get_mut(&(zone, blob))?.take()
     }
 
     /// Forgets a replica that has been deleted.
-    pub fn forget(&self, zone: ZoneIndex, blob: BlobId) {
+    pub(super) fn forget(&self, zone: ZoneIndex, blob: BlobId) {
         self.replicas.lock().remove(&(zone, blob));
     }
 }
 
 impl DamageReporter {
     /// Reports new damage.
-    pub fn found(&self, fault: Option<FileFault>) {
+    pub(super) fn found(&self, fault: Option<FileFault>) {
         if let Some(fault) = fault {
             tracing::error!("the copy of blob {:016x} {fault}", self.blob.0);
         }
@@ -89,7 +89,7 @@ impl DamageReporter {
 
     /// Reports damage that was found before the file was opened. It is an event only the first time, since handling an
     /// event opens files.
-    pub fn remembered(&self) {
+    pub(super) fn remembered(&self) {
         let is_known = self.log.replicas.lock().contains_key(&(self.zone, self.blob));
         if !is_known {
             self.found(None);
@@ -97,7 +97,7 @@ impl DamageReporter {
     }
 
     /// Reports that data was stored, after which an earlier fault counts as repaired.
-    pub fn stored(&self, has_repaired: bool, has_damage: bool) {
+    pub(super) fn stored(&self, has_repaired: bool, has_damage: bool) {
         let mut replicas = self.log.replicas.lock();
         let Some(fault) = replicas.remove(&(self.zone, self.blob)) else { return };
         if has_damage {

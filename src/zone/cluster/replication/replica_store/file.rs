@@ -29,7 +29,7 @@ const WRITEBACK_THRESHOLD: u64 = 256 << 10;
 const FRAMES_PER_ENTRY: usize = 8;
 
 /// The local copy of one blob.
-pub struct ReplicaFile {
+pub(crate) struct ReplicaFile {
     file: Arc<dyn DiskFile>,
     reporter: DamageReporter,
     /// Whether the file must not be changed, so that damage is noted only in memory.
@@ -165,7 +165,7 @@ impl State {
 
 impl ReplicaFile {
     /// Recovers a copy from `file`, truncating any torn tail.
-    pub fn open(file: Arc<dyn DiskFile>, reporter: DamageReporter, is_read_only: bool) -> Result<ReplicaFile> {
+    pub(super) fn open(file: Arc<dyn DiskFile>, reporter: DamageReporter, is_read_only: bool) -> Result<ReplicaFile> {
         let len = file.len()?;
         let found = scan(&*file, reporter.blob, len)?;
         let intact = intact_len(&*file, &found)?;
@@ -199,7 +199,7 @@ impl ReplicaFile {
     }
 
     /// Appends data of the blob. It is durable after [`ReplicaFile::sync`].
-    pub fn put(&self, offset: u64, bytes: &[u8]) -> Result<()> {
+    pub(super) fn put(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         let range = offset..offset.checked_add(bytes.len() as u64).ok_or(Error::Invalid)?;
         let mut state = self.state.lock();
         if state.missing(&range).is_empty() {
@@ -224,7 +224,7 @@ impl ReplicaFile {
     }
 
     /// Makes all earlier writes durable.
-    pub fn sync(&self) -> Result<()> {
+    pub(super) fn sync(&self) -> Result<()> {
         let wanted = self.state.lock().end;
         let _syncing = self.syncing.lock();
         let end = {
@@ -245,14 +245,14 @@ impl ReplicaFile {
     }
 
     /// Fills `buf` and returns `true` if the whole range is present and intact.
-    pub fn read(&self, offset: u64, buf: &mut [u8]) -> Result<bool> {
+    pub(super) fn read(&self, offset: u64, buf: &mut [u8]) -> Result<bool> {
         let range = offset..offset.checked_add(buf.len() as u64).ok_or(Error::Invalid)?;
         let is_present = self.state.lock().missing(&range).is_empty();
         Ok(is_present && self.read_available(offset, buf)?.is_empty())
     }
 
     /// Fills those parts of `buf` that are present and intact, and returns the ranges of the others.
-    pub fn read_available(&self, offset: u64, buf: &mut [u8]) -> Result<Vec<Range<u64>>> {
+    pub(super) fn read_available(&self, offset: u64, buf: &mut [u8]) -> Result<Vec<Range<u64>>> {
         let range = offset..offset.checked_add(buf.len() as u64).ok_or(Error::Invalid)?;
         // Each round but the last finds a range that is damaged or has just been freed.
         loop {
@@ -298,7 +298,7 @@ impl ReplicaFile {
     }
 
     /// Verifies the data of a range, and repairs the headers of its records. Returns the number of intact bytes.
-    pub fn scrub(&self, range: &Range<u64>) -> Result<u64> {
+    pub(super) fn scrub(&self, range: &Range<u64>) -> Result<u64> {
         let sources = self.state.lock().sources(range);
         let mut buf = Vec::new();
         let mut intact = 0;
@@ -329,7 +329,7 @@ impl ReplicaFile {
     }
 
     /// Notices if the file has been truncated since it was opened.
-    pub fn check_length(&self) -> Result<()> {
+    pub(super) fn check_length(&self) -> Result<()> {
         let state = self.state.lock();
         let cut = self.file.len()?..state.end;
         if !cut.is_empty() && !state.is_damaged(&cut) {
@@ -379,7 +379,7 @@ impl ReplicaFile {
     }
 
     /// Stops holding `ranges` of the blob, durably, and returns their space to the file system.
-    pub fn free(&self, ranges: &Ranges) -> Result<()> {
+    pub(super) fn free(&self, ranges: &Ranges) -> Result<()> {
         // The marks must show that the records are durable, or their holes would be mistaken for a torn write.
         self.sync()?;
         let mut state = self.state.lock();
@@ -415,12 +415,12 @@ impl ReplicaFile {
     }
 
     /// Returns the ranges of the blob that were damaged and have not been stored again.
-    pub fn damaged_ranges(&self) -> Vec<Range<u64>> {
+    pub(super) fn damaged_ranges(&self) -> Vec<Range<u64>> {
         self.state.lock().still_lost()
     }
 
     /// Syncs the file and returns the ranges that it holds.
-    pub fn durable(&self) -> Result<Ranges> {
+    pub(super) fn durable(&self) -> Result<Ranges> {
         self.check_length()?;
         // The sync does not cover what arrives while it runs.
         let before = self.state.lock().covered();
@@ -429,7 +429,7 @@ impl ReplicaFile {
     }
 
     /// Returns the number of its in-memory index entries.
-    pub fn index_entries(&self) -> usize {
+    pub(super) fn index_entries(&self) -> usize {
         let state = self.state.lock();
         state.index.len() + state.records.len() + state.frames / FRAMES_PER_ENTRY
     }

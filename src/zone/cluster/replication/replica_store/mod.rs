@@ -12,4 +12,5 @@ mod tests;
 
 pub use damage::{FileFault, ReplicaCheck};
 pub use nexus_kernel::util::ranges::Ranges;
-pub use store::{Part, ReplicaStore};
+pub(crate) use store::Part;
+pub use store::ReplicaStore;

@@ -32,9 +32,9 @@ use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::util::verified_read::{RangeChecksum, checksum_frames, crc32c, overlap, split_at_frames};
 use nexus_kernel::{BlobId, Error, Result};
 
-pub const HEADER_BYTES: u64 = 32;
+pub(super) const HEADER_BYTES: u64 = 32;
 /// The most that has to be read to verify one byte.
-pub const FRAME_BYTES: u64 = 16 << 10;
+const FRAME_BYTES: u64 = 16 << 10;
 /// Read size when searching for a header.
 const SEARCH_BYTES: u64 = 256 << 10;
 /// No release wrote a longer `NXM1` record.
@@ -44,7 +44,7 @@ type HeaderBytes = [u8; HEADER_BYTES as usize];
 
 /// What a record holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub(crate) enum Kind {
     Data,
     Damage,
     Freed,
@@ -53,7 +53,7 @@ pub enum Kind {
 
 /// A record's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Header {
+pub(crate) struct Header {
     pub kind: Kind,
     pub offset: u64,
     pub len: u32,
@@ -63,7 +63,7 @@ pub struct Header {
 
 /// A record of data.
 #[derive(Clone, Debug)]
-pub struct Record {
+pub(crate) struct Record {
     /// The position of its header in the file.
     pub at: u64,
     pub header: Header,
@@ -73,7 +73,7 @@ pub struct Record {
 
 /// What a file holds.
 #[derive(Default)]
-pub struct Scan {
+pub(crate) struct Scan {
     /// The records of data, in file order.
     pub records: Vec<Record>,
     /// The records of damaged and freed ranges, each with its position.
@@ -104,12 +104,12 @@ impl Kind {
 
 impl Header {
     /// The range of the blob, or for a mark of the file.
-    pub fn range(&self) -> Range<u64> {
+    pub(super) fn range(&self) -> Range<u64> {
         self.offset..self.offset.saturating_add(u64::from(self.len))
     }
 
     /// The number of frames that the data touches.
-    pub fn frame_count(&self) -> u64 {
+    pub(super) fn frame_count(&self) -> u64 {
         self.range().end.div_ceil(FRAME_BYTES) - self.offset / FRAME_BYTES
     }
 
@@ -123,7 +123,7 @@ impl Header {
     }
 
     /// Encodes the header for position `at` in the replica of `blob`.
-    pub fn encode(&self, blob: BlobId, at: u64) -> Vec<u8> {
+    pub(super) fn encode(&self, blob: BlobId, at: u64) -> Vec<u8> {
         let mut bytes = self.kind.magic().to_vec();
         bytes.extend(self.offset.to_le_bytes());
         bytes.extend(self.len.to_le_bytes());
@@ -162,7 +162,7 @@ impl Header {
 
 impl Record {
     /// Describes a record at position `at` that holds `data` from `offset` in the blob.
-    pub fn new(at: u64, offset: u64, data: &[u8], durable: u64) -> Result<Record> {
+    pub(super) fn new(at: u64, offset: u64, data: &[u8], durable: u64) -> Result<Record> {
         let len = u32::try_from(data.len()).map_err(|_| Error::Invalid)?;
         let frames = frame_crcs(offset, data);
         let header = |crc| Header { kind: Kind::Data, offset, len, crc, durable };
@@ -173,27 +173,27 @@ impl Record {
     }
 
     /// The position of its data in the file.
-    pub fn data_at(&self) -> u64 {
+    pub(super) fn data_at(&self) -> u64 {
         self.at + HEADER_BYTES + self.header.table_bytes()
     }
 
     /// The position after its data.
-    pub fn end(&self) -> u64 {
+    pub(super) fn end(&self) -> u64 {
         self.at + self.header.record_bytes()
     }
 
     /// The position of a byte of the blob.
-    pub fn position(&self, offset: u64) -> u64 {
+    pub(super) fn position(&self, offset: u64) -> u64 {
         self.data_at() + (offset - self.header.offset)
     }
 
     /// The offset in the blob of the byte at a position.
-    pub fn offset(&self, position: u64) -> u64 {
+    pub(super) fn offset(&self, position: u64) -> u64 {
         self.header.offset + (position - self.data_at())
     }
 
     /// Returns the positions of `freed` that no read of the rest of this record needs.
-    pub fn unneeded(&self, freed: &Ranges) -> Vec<Range<u64>> {
+    pub(super) fn unneeded(&self, freed: &Ranges) -> Vec<Range<u64>> {
         let is_freed = |positions: &Range<u64>| freed.missing(positions.start, positions.end).is_empty();
         let mut units = match self.header.kind {
             // Its header stays, since a scan cannot find a released header after a hole.
@@ -208,7 +208,7 @@ impl Record {
     }
 
     /// Encodes all that precedes its data.
-    pub fn encode_head(&self, blob: BlobId) -> Vec<u8> {
+    pub(super) fn encode_head(&self, blob: BlobId) -> Vec<u8> {
         let mut bytes = self.header.encode(blob, self.at);
         if let (Kind::Data, Some(frames)) = (self.header.kind, &self.frames) {
             bytes.extend(encode_table(frames));
@@ -217,7 +217,7 @@ impl Record {
     }
 
     /// The checksums that overlap a range of the blob.
-    pub fn checksums(&self, range: &Range<u64>) -> Vec<RangeChecksum> {
+    pub(super) fn checksums(&self, range: &Range<u64>) -> Vec<RangeChecksum> {
         let Header { offset, len, crc, .. } = self.header;
         let Some(frames) = &self.frames else { return vec![RangeChecksum { offset, len, crc }] };
         let mut checksums = Vec::new();
@@ -231,7 +231,7 @@ impl Record {
 }
 
 /// The checksums of `data`, which is at `offset` in its blob, for each frame that it touches.
-pub fn frame_crcs(offset: u64, data: &[u8]) -> Arc<[u32]> {
+pub(super) fn frame_crcs(offset: u64, data: &[u8]) -> Arc<[u32]> {
     checksum_frames(offset, data, FRAME_BYTES).map(|checksum| checksum.crc).collect()
 }
 
@@ -240,7 +240,7 @@ fn encode_table(frames: &[u32]) -> Vec<u8> {
 }
 
 /// Reads the headers and tables in the first `len` bytes of the replica of `blob`.
-pub fn scan(file: &dyn DiskFile, blob: BlobId, len: u64) -> Result<Scan> {
+pub(super) fn scan(file: &dyn DiskFile, blob: BlobId, len: u64) -> Result<Scan> {
     let mut scan = Scan::default();
     let mut at = 0;
     let mut bytes = HeaderBytes::default();

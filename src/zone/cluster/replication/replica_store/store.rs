@@ -24,7 +24,7 @@ const MAX_INDEX_ENTRIES: usize = 1 << 18;
 
 /// A range of a blob with its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Part {
+pub(crate) struct Part {
     /// The blob.
     pub blob: BlobId,
     /// The data's offset in the blob.
@@ -61,7 +61,7 @@ struct State {
 
 impl ReplicaStore {
     /// Loads the copies of `zones` from `root`, which is created on the first write.
-    pub fn open(disk: Arc<dyn Disk>, root: PathBuf, zones: &[ZoneIndex]) -> Result<ReplicaStore> {
+    pub(crate) fn open(disk: Arc<dyn Disk>, root: PathBuf, zones: &[ZoneIndex]) -> Result<ReplicaStore> {
         let mut state = State::default();
         for zone in zones {
             let names = match disk.list(&root.join(zone.to_string())) {
@@ -91,7 +91,7 @@ impl ReplicaStore {
     }
 
     /// Stores `parts`, and makes everything stored so far for the blobs in `durable` durable.
-    pub fn put(&self, zone: ZoneIndex, parts: &[Part], durable: &[BlobId]) -> Result<()> {
+    pub(crate) fn put(&self, zone: ZoneIndex, parts: &[Part], durable: &[BlobId]) -> Result<()> {
         for part in parts {
             self.file((zone, part.blob), true)?.put(part.offset, &part.bytes)?;
         }
@@ -135,17 +135,13 @@ impl ReplicaStore {
     }
 
     /// Fills `buf` and returns `true` if some zone's copy has the whole range, and it passes its checksums.
-    pub fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
+    #[cfg(test)]
+    pub(crate) fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
         self.find(blob, offset, buf.len(), |file| file.read(offset, buf))
     }
 
-    /// Reads data that is about to be copied. [`ReplicaStore::read`] verifies just as much.
-    pub fn read_verified(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
-        self.read(blob, offset, buf)
-    }
-
     /// Reads and verifies a range from the copy held for `zone` only. For requests from that zone's members.
-    pub fn read_for(&self, zone: ZoneIndex, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
+    pub(crate) fn read_for(&self, zone: ZoneIndex, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
         match self.file_to_read((zone, blob), offset, buf.len()) {
             Err(Error::NotFound) => Ok(false),
             file => file?.read(offset, buf),
@@ -232,7 +228,7 @@ impl ReplicaStore {
     }
 
     /// Returns the disk space that a zone's files take.
-    pub fn bytes(&self, zone: ZoneIndex) -> u64 {
+    pub(crate) fn bytes(&self, zone: ZoneIndex) -> u64 {
         self.file_sizes(zone).values().sum()
     }
 
@@ -290,7 +286,7 @@ impl ReplicaStore {
 
     /// Deletes the copy of a blob unless it was written to after [`ReplicaStore::blobs`] returned `touched`. Returns
     /// whether it was deleted.
-    pub fn remove_untouched(&self, zone: ZoneIndex, blob: BlobId, touched: Option<Instant>) -> Result<bool> {
+    pub(crate) fn remove_untouched(&self, zone: ZoneIndex, blob: BlobId, touched: Option<Instant>) -> Result<bool> {
         let mut state = self.state.lock();
         let is_unchanged = state.touched.get(&(zone, blob)).copied() == touched;
         if is_unchanged {
@@ -309,7 +305,7 @@ impl ReplicaStore {
     }
 
     /// Deletes all copies of a zone.
-    pub fn remove_zone(&self, zone: ZoneIndex) -> Result<()> {
+    pub(crate) fn remove_zone(&self, zone: ZoneIndex) -> Result<()> {
         for (blob, _) in self.blobs(zone) {
             self.remove(zone, blob)?;
         }

@@ -162,13 +162,13 @@ fn damaged_records_are_not_served_and_can_be_replaced() {
     // Damage the second record. Each record has a 32-byte header.
     disk.damage(&path, 2 * 32 + 50 + 10, 1).unwrap();
     let mut buf = [0; 50];
-    assert!(store.read_verified(blob, 0, &mut buf).unwrap());
+    assert!(store.read(blob, 0, &mut buf).unwrap());
     assert_eq!(buf[..], content(blob, 0, 50)[..]);
-    assert!(!store.read_verified(blob, 20, &mut buf).unwrap());
+    assert!(!store.read(blob, 20, &mut buf).unwrap());
     assert_eq!(store.ranges(ZONE, blob).unwrap().iter().collect::<Vec<_>>(), [(0, 50), (100, 150)]);
     store.put(ZONE, &[part(blob, 50, 50)], &[blob]).unwrap();
     let mut all = [0; 150];
-    assert!(store.read_verified(blob, 0, &mut all).unwrap());
+    assert!(store.read(blob, 0, &mut all).unwrap());
     assert_eq!(all[..], content(blob, 0, 150)[..]);
 }
 

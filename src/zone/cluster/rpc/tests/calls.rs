@@ -187,12 +187,6 @@ fn an_invitation_admits_one_member() {
     // The token has been consumed.
     let again = fixture.runtime.block_on(joiner.join(&invite, &key, newcomer(), TIMEOUT)).unwrap_err();
     assert!(matches!(again, CallError::Refused(RpcError::Denied(_))), "{again:?}");
-    let resolve = |names: &[&str]| {
-        let names = names.iter().map(|name| name.as_bytes().to_vec()).collect();
-        fixture.runtime.block_on(joiner.resolve(names, TIMEOUT)).unwrap()
-    };
-    assert!(matches!(resolve(&["a", "b"]), Resolved::Here(ZoneAddress { zone: ZONE, .. })));
-    assert!(matches!(resolve(&["a", "mount", "b"]), Resolved::Mount { depth: 2, .. }));
 }
 
 #[test]

@@ -308,15 +308,9 @@ impl Peer for Arc<Fake> {
         })
     }
 
-    fn resolve(&self, zone: ZoneId, components: Vec<Vec<u8>>) -> RpcFuture<'_, Resolved> {
+    fn resolve(&self, zone: ZoneId, _: Vec<Vec<u8>>) -> RpcFuture<'_, ZoneAddress> {
         assert_eq!(zone, ZONE);
-        Box::pin(async move {
-            let zone = |zone| ZoneAddress { zone, addresses: vec!["a:1".into()], ca: Fingerprint([1; 32]) };
-            Ok(match components.iter().position(|name| name == b"mount") {
-                None => Resolved::Here(zone(ZONE)),
-                Some(place) => Resolved::Mount { depth: place + 1, zone: zone(ZoneId([0xbb; 16])) },
-            })
-        })
+        Box::pin(async move { Ok(ZoneAddress { zone, addresses: vec!["a:1".into()], ca: Fingerprint([1; 32]) }) })
     }
 }
 

@@ -36,10 +36,6 @@ fn messages() {
         membership: Bytes::from_static(b"m"),
         total_bytes: 9,
     };
-    let mount = Resolved::Mount {
-        depth: 1,
-        zone: ZoneAddress { zone: ZONE, addresses: vec!["a:1".into()], ca: Fingerprint([2; 32]) },
-    };
     let step = Step::Vote(VoteRequest { vote: vote(2), last: Some(at(1, 1)), pre: true, transfer: false });
     let proposal = Proposal { bytes: Bytes::from_static(b"proposal"), deadline: std::time::Duration::from_secs(1) };
     let range = BlobRange { blob: nexus_kernel::BlobId(7), offset: 1, len: 2, at_hand: true };
@@ -109,7 +105,6 @@ fn messages() {
         proto::WatchEvent, convert_watch::to_event(event), convert_watch::event;
         proto::ResolveRequest, proto::ResolveRequest { header: None, components },
             |request: proto::ResolveRequest| convert::components(request.components);
-        proto::ResolveReply, convert::to_resolved(mount), |reply| convert::resolved(reply, 1);
     }
 }
 

@@ -99,7 +99,7 @@ impl Tunnels {
 
     /// Has `update_peers` called before each tunnel is opened or forwarded. A member that has just joined needs its
     /// tunnels for its first read, which may come before the next periodic update.
-    pub fn update_peers_with(&self, update_peers: Box<dyn Fn() + Send + Sync>) {
+    pub(crate) fn update_peers_with(&self, update_peers: Box<dyn Fn() + Send + Sync>) {
         self.update_peers.get_or_init(|| update_peers);
     }
 
@@ -121,12 +121,12 @@ impl Tunnels {
         state.peers = peers;
     }
 
-    pub fn topology(&self) -> Topology {
+    pub(crate) fn topology(&self) -> Topology {
         self.state.lock().topology.clone()
     }
 
     /// Whether this node could serve a connection that a host asks for.
-    pub fn can_stand_by(&self) -> bool {
+    pub(crate) fn can_stand_by(&self) -> bool {
         self.switchboard.has_server()
     }
 
@@ -194,7 +194,7 @@ impl Tunnels {
     }
 
     /// Opens connections for `host` on request, until it can connect to this node by itself or the call breaks.
-    pub async fn stand_by(&self, host: &PeerClient, evidence: Evidence) -> Result<(), CallError> {
+    pub(crate) async fn stand_by(&self, host: &PeerClient, evidence: Evidence) -> Result<(), CallError> {
         let header = convert::to_header(self.zone);
         if host.target().direct_address().is_none() {
             host.kept_content(&[], CALL_TIMEOUT).await?;

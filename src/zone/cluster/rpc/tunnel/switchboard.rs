@@ -27,16 +27,16 @@ const MAX_PENDING: usize = 1024;
 pub(super) struct Ticket([u8; 16]);
 
 impl Ticket {
-    pub fn parse(bytes: &[u8]) -> io::Result<Ticket> {
+    pub(super) fn parse(bytes: &[u8]) -> io::Result<Ticket> {
         bytes.try_into().map(Ticket).map_err(|_| io::Error::other("the tunnel's ticket is malformed"))
     }
 
-    pub fn to_bytes(self) -> Bytes {
+    pub(super) fn to_bytes(self) -> Bytes {
         Bytes::copy_from_slice(&self.0)
     }
 
     /// Opens the connection that the issuer is waiting for.
-    pub async fn redeem(self, issuer: SocketAddr) -> io::Result<TcpStream> {
+    pub(super) async fn redeem(self, issuer: SocketAddr) -> io::Result<TcpStream> {
         let mut tcp = tokio::time::timeout(TICKET_LIFE, TcpStream::connect(issuer)).await??;
         tcp.write_all(&[MAGIC.as_slice(), &self.0].concat()).await?;
         Ok(tcp)
@@ -71,7 +71,7 @@ pub(super) struct Expected {
 }
 
 impl Expected {
-    pub async fn wait(mut self) -> Option<TcpStream> {
+    pub(super) async fn wait(mut self) -> Option<TcpStream> {
         tokio::time::timeout(TICKET_LIFE, &mut self.arrival).await.ok()?.ok()
     }
 }
@@ -84,7 +84,7 @@ impl Drop for Expected {
 
 impl Switchboard {
     /// Registers the server that listens at `address`. It must serve the returned connections too.
-    pub fn attach(&self, address: SocketAddr) -> mpsc::Receiver<Reversed> {
+    pub(crate) fn attach(&self, address: SocketAddr) -> mpsc::Receiver<Reversed> {
         let (reversed, receiver) = mpsc::channel(MAX_PENDING);
         *self.listener.lock() = Some(Listener { address, reversed });
         receiver
@@ -121,7 +121,7 @@ impl Switchboard {
     }
 
     /// Takes an accepted connection if it starts with a ticket, and returns any other unread.
-    pub async fn divert(&self, mut tcp: TcpStream) -> io::Result<Option<TcpStream>> {
+    pub(crate) async fn divert(&self, mut tcp: TcpStream) -> io::Result<Option<TcpStream>> {
         let mut first = [0];
         tcp.peek(&mut first).await?;
         if !MAGIC.starts_with(&first) {

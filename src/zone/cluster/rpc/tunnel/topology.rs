@@ -19,17 +19,17 @@ pub(crate) struct Topology(pub(super) BTreeMap<MemberId, Report>);
 
 impl Topology {
     /// The members that reach `guest` only by asking it to connect.
-    pub fn hosts_of(&self, guest: MemberId) -> BTreeSet<MemberId> {
+    pub(crate) fn hosts_of(&self, guest: MemberId) -> BTreeSet<MemberId> {
         self.0.iter().filter(|(_, report)| report.guests.contains(&guest)).map(|(host, _)| *host).collect()
     }
 
-    pub fn is_behind_nat(&self, member: MemberId) -> bool {
+    pub(crate) fn is_behind_nat(&self, member: MemberId) -> bool {
         self.0.get(&member).is_some_and(|report| report.is_guest) || !self.hosts_of(member).is_empty()
     }
 
     /// Whether `next` would be a worse leader than `leader`: only it is behind NAT, or it could not reach the guests,
     /// because its release has no tunnels and sends no report.
-    pub fn is_worse_leader(&self, next: MemberId, leader: MemberId) -> bool {
+    pub(crate) fn is_worse_leader(&self, next: MemberId, leader: MemberId) -> bool {
         let has_guests = self.0.values().any(|report| !report.guests.is_empty());
         self.is_behind_nat(next) && !self.is_behind_nat(leader) || has_guests && !self.0.contains_key(&next)
     }
@@ -42,7 +42,7 @@ impl Topology {
     }
 
     /// A member whose failure the quorum would survive, if it were not the only host of other voters.
-    pub fn critical_forwarder(&self, voters: &BTreeSet<MemberId>) -> Option<MemberId> {
+    pub(crate) fn critical_forwarder(&self, voters: &BTreeSet<MemberId>) -> Option<MemberId> {
         let is_majority = |count: usize| 2 * count > voters.len();
         for host in self.0.keys() {
             let only_this = BTreeSet::from([*host]);

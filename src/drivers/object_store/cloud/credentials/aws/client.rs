@@ -27,7 +27,7 @@ const MAX_ATTEMPTS: u32 = 6;
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 
 /// The SDK's configuration for signed calls to STS.
-pub fn sts_config(settings: &Settings<'_>) -> CodedResult<SdkConfig> {
+pub(super) fn sts_config(settings: &Settings<'_>) -> CodedResult<SdkConfig> {
     let (endpoint, region) = (settings.endpoint("sts")?, settings.region()?);
     let mut builder = SdkConfig::builder()
         .behavior_version(BehaviorVersion::latest())
@@ -46,7 +46,7 @@ pub fn sts_config(settings: &Settings<'_>) -> CodedResult<SdkConfig> {
 
 /// The configuration for a provider that makes unsigned calls, given as pairs of a service and a path. aws-config has
 /// no way to tell such a provider its endpoints, so the HTTP client routes the calls to the configured ones.
-pub fn provider_config(
+pub(super) fn provider_config(
     settings: &Settings<'_>,
     region: &str,
     calls: &[(&str, &'static str)],
@@ -68,7 +68,11 @@ fn retries() -> RetryConfig {
 type Routes = Vec<(&'static str, String)>;
 
 /// An HTTP client for a service at `endpoint`. It follows no redirects, because its requests carry tokens.
-pub fn http_client(settings: &Settings<'_>, endpoint: Option<&str>, routes: Routes) -> CodedResult<SharedHttpClient> {
+pub(super) fn http_client(
+    settings: &Settings<'_>,
+    endpoint: Option<&str>,
+    routes: Routes,
+) -> CodedResult<SharedHttpClient> {
     let builder = HttpSettings::at(endpoint).trusting(settings.ca_bundle().as_deref())?.client_builder();
     let builder =
         builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(CONNECT_TIMEOUT).timeout(ATTEMPT_TIMEOUT);

@@ -34,7 +34,7 @@ const INSTANCE_RETRIES: usize = 2;
 const MAX_MESSAGE_CHARS: usize = 300;
 
 /// The keys. Blocks until their source has answered.
-pub fn keys(source: &Source, settings: &Settings<'_>) -> CodedResult<Keys> {
+pub(super) fn keys(source: &Source, settings: &Settings<'_>) -> CodedResult<Keys> {
     match source {
         Source::Static(keys) => Ok(keys.clone()),
         Source::Process(command) => process::keys(command),
@@ -47,7 +47,13 @@ pub fn keys(source: &Source, settings: &Settings<'_>) -> CodedResult<Keys> {
 }
 
 /// Keys that can be put in a request's headers; the client library panics on others.
-pub fn checked(origin: &str, id: &str, secret: &str, token: Option<&str>, validity: Validity) -> CodedResult<Keys> {
+pub(super) fn checked(
+    origin: &str,
+    id: &str,
+    secret: &str,
+    token: Option<&str>,
+    validity: Validity,
+) -> CodedResult<Keys> {
     for (name, value) in [("access key id", id), ("session token", token.unwrap_or_default())] {
         if !value.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
             return Err(error!(InvalidInput, "the {name} in {origin} has a line break or a non-ASCII character")

@@ -23,12 +23,12 @@ use settings::Settings;
 use source::Source;
 
 /// The settings that [`s3`] returns with its builder.
-pub fn s3_http(options: &CloudOptions, environment: &Environment) -> CodedResult<HttpSettings> {
+pub(crate) fn s3_http(options: &CloudOptions, environment: &Environment) -> CodedResult<HttpSettings> {
     Settings::load(options, environment)?.http()
 }
 
 /// A client builder with everything but the HTTP client. The keys are fetched when the first request needs them.
-pub fn s3(
+pub(crate) fn s3(
     bucket: &str,
     options: &CloudOptions,
     environment: &Environment,

@@ -25,7 +25,7 @@ struct Output {
 }
 
 /// The keys that `command` prints.
-pub fn keys(command: &str) -> CodedResult<Keys> {
+pub(super) fn keys(command: &str) -> CodedResult<Keys> {
     run(command).context("the profile's credential_process gives no keys")
 }
 

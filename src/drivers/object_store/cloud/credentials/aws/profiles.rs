@@ -10,14 +10,14 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode
 use super::super::text::{unpadded, unquoted};
 
 /// The one setting whose value is a shell command, in which quotes, `#` and `;` have a meaning.
-pub const PROCESS: &str = "credential_process";
+const PROCESS: &str = "credential_process";
 
 /// Parsed profiles. Empty values count as unset. It has no `Debug`, because it holds secrets.
-pub struct Profiles(ProfileSet);
+pub(crate) struct Profiles(ProfileSet);
 
 /// One of them.
 #[derive(Clone, Copy)]
-pub struct Profile<'a> {
+pub(crate) struct Profile<'a> {
     /// Its name.
     pub name: &'a str,
     /// All profiles of the same files.
@@ -26,7 +26,7 @@ pub struct Profile<'a> {
 
 impl Profiles {
     /// Parses both files. Settings in `credentials` take precedence.
-    pub fn parse(config: &str, credentials: &str) -> CodedResult<Profiles> {
+    pub(super) fn parse(config: &str, credentials: &str) -> CodedResult<Profiles> {
         let files = EnvConfigFiles::builder()
             .with_contents(EnvConfigFileKind::Config, normalize(config))
             .with_contents(EnvConfigFileKind::Credentials, normalize(credentials))
@@ -39,38 +39,38 @@ impl Profiles {
     }
 
     /// The profile with this name, if it exists.
-    pub fn profile<'a>(&'a self, name: &'a str) -> Option<Profile<'a>> {
+    pub(super) fn profile<'a>(&'a self, name: &'a str) -> Option<Profile<'a>> {
         self.0.get_profile(&encode(name)).map(|_| Profile { name, all: self })
     }
 }
 
 impl<'a> Profile<'a> {
     /// A setting.
-    pub fn get(self, key: &str) -> Option<&'a str> {
+    pub(super) fn get(self, key: &str) -> Option<&'a str> {
         value(self.all.0.get_profile(&encode(self.name))?.get(key)?)
     }
 
     /// The command of `credential_process`.
-    pub fn process(self) -> Option<String> {
+    pub(super) fn process(self) -> Option<String> {
         let command = self.all.0.get_profile(&encode(self.name))?.get(PROCESS).filter(|command| !command.is_empty())?;
         Some(percent_decode_str(command).decode_utf8_lossy().into_owned())
     }
 
     /// A setting that is indented below `group`.
-    pub fn nested(self, group: &str, key: &str) -> Option<&'a str> {
+    pub(super) fn nested(self, group: &str, key: &str) -> Option<&'a str> {
         let mut settings = self.get(group)?.lines().filter_map(|line| line.split_once('='));
         value(settings.find(|(name, _)| name.trim() == key)?.1)
     }
 
     /// A setting for one service, from the `[services]` section that the profile names.
-    pub fn service(self, service: &str, key: &str) -> Option<&'a str> {
+    pub(super) fn service(self, service: &str, key: &str) -> Option<&'a str> {
         let section = PropertiesKey::builder().section_key("services").section_name(encode(self.get("services")?));
         let key = section.property_name(service).sub_property_name(key).build().ok()?;
         value(self.all.0.other_sections().get(&key)?)
     }
 
     /// A setting from the `[sso-session]` section that the profile names.
-    pub fn sso_session(self, key: &str) -> Option<&'a str> {
+    pub(super) fn sso_session(self, key: &str) -> Option<&'a str> {
         value(self.all.0.sso_session(&encode(self.get("sso_session")?))?.get(key)?)
     }
 }

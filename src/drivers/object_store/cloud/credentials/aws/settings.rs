@@ -13,7 +13,7 @@ use super::profiles::{Profile, Profiles};
 const DEFAULT_REGION: &str = "us-east-1";
 
 /// Everything that can hold a setting for one store.
-pub struct Settings<'a> {
+pub(crate) struct Settings<'a> {
     /// Flags, or what the volume remembers of them.
     pub options: &'a CloudOptions,
     /// The variables.
@@ -26,7 +26,7 @@ pub struct Settings<'a> {
 
 /// Where requests for a bucket go.
 #[derive(PartialEq, Eq, Debug)]
-pub struct Address {
+pub(crate) struct Address {
     /// `None` for Amazon's usual address.
     pub endpoint: Option<String>,
     /// Whether the bucket is part of the host name, rather than of the path.
@@ -35,7 +35,7 @@ pub struct Address {
 
 impl<'a> Settings<'a> {
     /// Reads the files. As for the AWS command line, a shared file that cannot be read is empty.
-    pub fn load(options: &'a CloudOptions, environment: &'a Environment) -> CodedResult<Settings<'a>> {
+    pub(super) fn load(options: &'a CloudOptions, environment: &'a Environment) -> CodedResult<Settings<'a>> {
         let read = |variable, default| {
             text::read(&environment.path(environment.get(variable).unwrap_or(default))).unwrap_or_default()
         };
@@ -48,39 +48,39 @@ impl<'a> Settings<'a> {
     }
 
     /// The profile that the environment selects, if it names one.
-    pub fn selected_name(&self) -> Option<&str> {
+    pub(super) fn selected_name(&self) -> Option<&str> {
         self.environment.first(&["AWS_PROFILE", "AWS_DEFAULT_PROFILE"])
     }
 
     /// The name given with `--profile`.
-    pub fn own_name(&self) -> Option<&str> {
+    pub(super) fn own_name(&self) -> Option<&str> {
         self.options.credentials.as_ref()?.profile.as_deref()
     }
 
     /// The profile in `--credentials-file`.
-    pub fn own_profile(&self) -> Option<Profile<'_>> {
+    pub(super) fn own_profile(&self) -> Option<Profile<'_>> {
         self.own.as_ref()?.profile(self.own_name().unwrap_or("default"))
     }
 
     /// The shared profile named like `--profile` if there is one, else the one that the environment selects.
-    pub fn shared_profile(&self) -> Option<Profile<'_>> {
+    pub(super) fn shared_profile(&self) -> Option<Profile<'_>> {
         let named = self.own_name().and_then(|name| self.shared.profile(name));
         named.or_else(|| self.shared.profile(self.selected_name().unwrap_or("default")))
     }
 
     /// A setting from the store's own profile, else from the first of `variables`, else from the shared profile.
-    pub fn get(&self, variables: &[&str], key: &str) -> Option<&str> {
+    pub(super) fn get(&self, variables: &[&str], key: &str) -> Option<&str> {
         let own = self.own_profile().and_then(|profile| profile.get(key));
         own.or_else(|| self.environment.first(variables)).or_else(|| self.shared_profile()?.get(key))
     }
 
     /// Whether a boolean setting is on.
-    pub fn is_on(&self, variable: &str, key: &str) -> bool {
+    fn is_on(&self, variable: &str, key: &str) -> bool {
         self.get(&[variable], key).is_some_and(is_true)
     }
 
     /// The region that requests are signed for.
-    pub fn region(&self) -> CodedResult<&str> {
+    pub(super) fn region(&self) -> CodedResult<&str> {
         let region =
             self.options.region.as_deref().or_else(|| self.get(&["AWS_REGION", "AWS_DEFAULT_REGION"], "region"));
         let region = region.unwrap_or(DEFAULT_REGION);
@@ -92,12 +92,12 @@ impl<'a> Settings<'a> {
     }
 
     /// The file with additional certificate authorities.
-    pub fn ca_bundle(&self) -> Option<PathBuf> {
+    pub(super) fn ca_bundle(&self) -> Option<PathBuf> {
         self.get(&["AWS_CA_BUNDLE"], "ca_bundle").map(|path| self.environment.path(path))
     }
 
     /// The configured address of a service: `s3`, `sts`, `sso` or `sso_oidc`.
-    pub fn endpoint(&self, service: &str) -> CodedResult<Option<String>> {
+    pub(super) fn endpoint(&self, service: &str) -> CodedResult<Option<String>> {
         if self.is_on("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "ignore_configured_endpoint_urls") {
             return Ok(None);
         }
@@ -115,7 +115,7 @@ impl<'a> Settings<'a> {
     }
 
     /// Whether Amazon's FIPS and dual-stack endpoints are to be used.
-    pub fn endpoint_variants(&self) -> (bool, bool) {
+    pub(super) fn endpoint_variants(&self) -> (bool, bool) {
         let fips = self.is_on("AWS_USE_FIPS_ENDPOINT", "use_fips_endpoint");
         (fips, self.is_on("AWS_USE_DUALSTACK_ENDPOINT", "use_dualstack_endpoint"))
     }
@@ -125,12 +125,12 @@ impl<'a> Settings<'a> {
     }
 
     /// The settings of HTTP clients for S3.
-    pub fn http(&self) -> CodedResult<HttpSettings> {
+    pub(super) fn http(&self) -> CodedResult<HttpSettings> {
         HttpSettings::at(self.s3_endpoint()?.as_deref()).trusting(self.ca_bundle().as_deref())
     }
 
     /// Where requests for `bucket` go.
-    pub fn address(&self, bucket: &str) -> CodedResult<Address> {
+    pub(super) fn address(&self, bucket: &str) -> CodedResult<Address> {
         let configured = self.s3_endpoint()?;
         // The client library's own switch. With it, a configured endpoint already contains the bucket.
         let switch = self.environment.get("AWS_VIRTUAL_HOSTED_STYLE_REQUEST").map(is_true);
@@ -171,7 +171,7 @@ impl<'a> Settings<'a> {
 }
 
 /// Whether a value means yes, for AWS's tools or for the client library.
-pub fn is_true(value: &str) -> bool {
+pub(super) fn is_true(value: &str) -> bool {
     ["true", "1", "on", "yes", "y"].iter().any(|word| value.eq_ignore_ascii_case(word))
 }
 

@@ -13,7 +13,7 @@ use super::profiles::Profile;
 use super::settings::Settings;
 
 /// Where keys come from. It has no `Debug`, because it holds secrets.
-pub enum Source {
+pub(crate) enum Source {
     /// They are written in a profile or in the environment.
     Static(Keys),
     /// This shell command prints them.
@@ -31,7 +31,7 @@ pub enum Source {
 }
 
 /// A role to assume.
-pub struct Role {
+pub(crate) struct Role {
     pub arn: String,
     pub session_name: String,
     pub external_id: Option<String>,
@@ -39,7 +39,7 @@ pub struct Role {
 }
 
 /// A role in IAM Identity Center.
-pub struct Sso {
+pub(crate) struct Sso {
     pub profile: String,
     pub session: Option<String>,
     pub start_url: String,
@@ -50,7 +50,7 @@ pub struct Sso {
 
 impl Source {
     /// The source for a store.
-    pub fn select(settings: &Settings<'_>) -> CodedResult<Source> {
+    pub(super) fn select(settings: &Settings<'_>) -> CodedResult<Source> {
         let environment = settings.environment;
         if let Some(file) = &settings.options.credentials {
             let source = settings.own_profile().map(|profile| of_profile(profile, environment, &[])).transpose()?;

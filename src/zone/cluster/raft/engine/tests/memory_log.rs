@@ -14,7 +14,7 @@ use crate::cluster::raft::engine::types::{RaftEntry, RaftLogId, RaftVote, TypeCo
 
 /// The log of one member.
 #[derive(Clone, Default)]
-pub struct MemoryLog(Arc<Mutex<Kept>>);
+pub(crate) struct MemoryLog(Arc<Mutex<Kept>>);
 
 #[derive(Default)]
 struct Kept {

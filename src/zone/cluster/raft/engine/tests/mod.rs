@@ -1,6 +1,6 @@
 //! openraft's storage test suite, and the test doubles that other tests plug into openraft.
 
-pub mod memory_log;
-pub mod seeded;
+pub(crate) mod memory_log;
+pub(crate) mod seeded;
 mod seeded_watch;
 mod storage_suite;

@@ -19,7 +19,7 @@ thread_local! {
 }
 
 /// Derives all of openraft's randomness on this thread from `seed`.
-pub fn seed(seed: u64) {
+pub(crate) fn seed(seed: u64) {
     SEED.set(Some(seed));
 }
 
@@ -36,7 +36,7 @@ fn next() -> u64 {
 
 /// The tokio runtime with seeded randomness.
 #[derive(Debug)]
-pub struct SeededRuntime(TokioRuntime);
+pub(crate) struct SeededRuntime(TokioRuntime);
 
 impl AsyncRuntime for SeededRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// A watch channel with a deterministic wake-up order.
-pub struct SeededWatch;
+pub(crate) struct SeededWatch;
 
 #[derive(Default)]
 struct Notifier {
@@ -42,7 +42,7 @@ impl Drop for SenderGuard {
 }
 
 /// The sending half.
-pub struct Sender<T> {
+pub(crate) struct Sender<T> {
     value: watch::Sender<T>,
     ringer: Arc<SenderGuard>,
 }
@@ -54,7 +54,7 @@ impl<T> Clone for Sender<T> {
 }
 
 /// The receiving half.
-pub struct Receiver<T> {
+pub(crate) struct Receiver<T> {
     value: watch::Receiver<T>,
     bell: Arc<Notifier>,
     seen: u64,

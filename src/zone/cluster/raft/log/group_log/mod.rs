@@ -42,7 +42,7 @@ enum Record {
 
 /// The persistent Raft state that a group starts from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct GroupState {
+pub(crate) struct GroupState {
     /// The last entry that was purged.
     pub purged: Option<Position>,
     /// The last entry.
@@ -166,13 +166,13 @@ impl GroupLog {
     }
 
     /// Returns the current vote and log positions.
-    pub fn state(&self) -> GroupState {
+    pub(crate) fn state(&self) -> GroupState {
         let content = self.content.lock();
         GroupState { purged: content.purged, last: content.last(), vote: content.vote, committed: content.committed }
     }
 
     /// The total size of the retained entries, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.content.lock().bytes
     }
 
@@ -194,7 +194,7 @@ impl GroupLog {
     }
 
     /// The index to purge up to so that about `bytes` of entries remain. `None` if the log is already that small.
-    pub fn beyond(&self, bytes: usize) -> Option<u64> {
+    pub(crate) fn beyond(&self, bytes: usize) -> Option<u64> {
         let content = self.content.lock();
         let mut left = content.bytes;
         let cut = content.entries.iter().take_while(|stored| {
@@ -206,7 +206,7 @@ impl GroupLog {
     }
 
     /// The total size of the entries after `index`, in bytes.
-    pub fn bytes_after(&self, index: u64) -> usize {
+    pub(crate) fn bytes_after(&self, index: u64) -> usize {
         let content = self.content.lock();
         content
             .entries
@@ -241,7 +241,7 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Appends an entry, which is readable on return. Returns the LSN to pass to [`GroupLog::flush`].
+    /// Appends an entry, which is readable on return. Returns the LSN to pass to `GroupLog::flush`.
     pub fn add(&self, entry: &Entry) -> Result<Lsn> {
         let add = || self.record(&mut self.content.lock(), Record::Entry(entry.clone()), SpaceClass::Normal);
         match add() {
@@ -252,11 +252,11 @@ impl GroupLog {
     }
 
     /// Calls `flushed` once the WAL is durable up to `upto`. Calls must be made in entry order.
-    pub fn flush(&self, upto: Lsn, flushed: Flushed) {
+    pub(crate) fn flush(&self, upto: Lsn, flushed: Flushed) {
         self.flusher.flush(upto, flushed);
     }
 
-    /// Removes the entries after `last`. Returns the LSN to pass to [`GroupLog::flush`].
+    /// Removes the entries after `last`. Returns the LSN to pass to `GroupLog::flush`.
     pub fn truncate_after(&self, last: Option<Position>) -> Result<Lsn> {
         let mut content = self.content.lock();
         self.record(&mut content, Record::TruncateAfter(last), SpaceClass::Reserved)
@@ -282,7 +282,7 @@ impl GroupLog {
 
     /// Releases the WAL records that the group no longer needs. If it still pins many segments, rewrites its live
     /// records at the end of the WAL. Must be called periodically.
-    pub fn release_wal(&self) -> Result<()> {
+    pub(crate) fn release_wal(&self) -> Result<()> {
         let mut content = self.content.lock();
         let log = self.flusher.log();
         log.sync_to(content.purged_by)?;
@@ -304,11 +304,6 @@ impl GroupLog {
         log.sync_to(end)?;
         *content = fresh;
         self.release_records(&content)
-    }
-
-    /// Releases all of the zone's WAL records.
-    pub fn forget(&self) -> Result<()> {
-        self.flusher.log().forget(self.zone)
     }
 
     fn release_records(&self, content: &Content) -> Result<()> {

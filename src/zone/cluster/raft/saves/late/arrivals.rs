@@ -51,11 +51,11 @@ pub(crate) struct Lateness {
 pub(crate) struct Replaced(Vec<(InodeName, Option<OldText>)>);
 
 impl Lateness {
-    pub fn set_offline(&self, is_offline: bool) {
+    pub(crate) fn set_offline(&self, is_offline: bool) {
         self.is_offline.store(is_offline, Ordering::SeqCst);
     }
 
-    pub fn is_offline(&self) -> bool {
+    pub(crate) fn is_offline(&self) -> bool {
         self.is_offline.load(Ordering::SeqCst)
     }
 
@@ -63,14 +63,14 @@ impl Lateness {
     ///
     /// The later requests say nothing about an absence. A member that is merely slower than the quorum gets committed
     /// entries in those all the time.
-    pub fn stream_began(&self, first: &Append) {
+    pub(crate) fn stream_began(&self, first: &Append) {
         if let Some(committed) = first.committed {
             self.missed_below.fetch_max(committed.index + 1, Ordering::SeqCst);
         }
     }
 
     /// Records that programs may have read an outdated state. Everything is late until [`Lateness::settle`].
-    pub fn doubt(&self) {
+    pub(crate) fn doubt(&self) {
         self.doubts.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -85,12 +85,12 @@ impl Lateness {
         Ok(())
     }
 
-    pub fn revoked(&self, holder: MemberId) {
+    pub(crate) fn revoked(&self, holder: MemberId) {
         self.revoked.lock().insert(holder, None);
     }
 
     /// Whether another member's command, in the entry at `index`, is late.
-    pub fn is_late(&self, command: &Command, applied: &Applied, by: MemberId, index: u64) -> bool {
+    pub(crate) fn is_late(&self, command: &Command, applied: &Applied, by: MemberId, index: u64) -> bool {
         let is_patch = matches!(command.unfenced(), Command::History(op) if op.changes_files());
         if !is_patch && !can_speculate(command.unfenced()) {
             return false;
@@ -157,7 +157,7 @@ impl Marker<'_> {
 
 impl Marks {
     /// Notes the versions under all names that a late command concerns. `state` does not include it yet.
-    pub fn before_command(state: &dyn MetaRead, command: &Command, applied: &Applied) -> Result<Replaced> {
+    pub(crate) fn before_command(state: &dyn MetaRead, command: &Command, applied: &Applied) -> Result<Replaced> {
         let mut names = BTreeSet::new();
         if changes_content(command) || matches!(command.unfenced(), Command::History(_)) {
             for (ino, inode) in &applied.inodes {
@@ -181,7 +181,7 @@ impl Marks {
     }
 
     /// Marks the names whose versions the command has changed.
-    pub fn after_command(&self, state: &dyn MetaRead, replaced: Replaced) -> Result<()> {
+    pub(crate) fn after_command(&self, state: &dyn MetaRead, replaced: Replaced) -> Result<()> {
         let mut marker = Marker::new(self);
         for (name, before) in replaced.0 {
             marker.mark(state, name, before)?;
@@ -190,12 +190,12 @@ impl Marks {
     }
 
     /// Whether a `sys` key lists a member's late commits.
-    pub fn lists_late_commits(key: &str) -> bool {
+    pub(crate) fn lists_late_commits(key: &str) -> bool {
         key.starts_with(LATE_COMMITS_PREFIX)
     }
 
     /// Marks the files in such a list.
-    pub fn after_late_commits(&self, state: &dyn MetaRead, list: &[u8]) -> Result<()> {
+    pub(crate) fn after_late_commits(&self, state: &dyn MetaRead, list: &[u8]) -> Result<()> {
         let mut marker = Marker::new(self);
         for ino in model::decode::<Vec<Ino>>("late commits", list)?.into_iter().take(MAX_LATE_COMMITS) {
             for name in names_of(state, ino)? {
@@ -207,7 +207,7 @@ impl Marks {
     }
 
     /// Marks the names whose versions differ in the state of a Raft snapshot.
-    pub fn after_snapshot(&self, old: &dyn MetaRead, new: &dyn MetaRead) -> Result<()> {
+    pub(crate) fn after_snapshot(&self, old: &dyn MetaRead, new: &dyn MetaRead) -> Result<()> {
         let mut marker = Marker::new(self);
         new.try_scan(Table::Dentry, &[], &[0xff; 17], &mut |key, value| {
             let Dentry { ino, kind, name } = model::decode("dentry", value)?;

@@ -49,12 +49,12 @@ pub(super) struct Held {
 }
 
 impl Held {
-    pub fn name(&self) -> InodeName {
+    pub(super) fn name(&self) -> InodeName {
         InodeName { parent: self.record.parent, name: self.record.name.clone() }
     }
 
     /// Counts the displacing calls so far. Returns `None` while one is in progress.
-    pub fn finished_calls(&self) -> Option<u64> {
+    pub(super) fn finished_calls(&self) -> Option<u64> {
         // Both counters only grow. With `ended` read first, they are equal only if no call was in progress in between.
         let ended = self.ended.load(Ordering::SeqCst);
         (self.begun.load(Ordering::SeqCst) == ended).then_some(ended)
@@ -225,7 +225,7 @@ pub(in crate::cluster::raft::saves) struct Displacement<'a> {
 
 impl<'a> Displacement<'a> {
     /// Holds the text under a name, if that is marked.
-    pub fn begin(zone: &'a RaftZone, served: &ServedZone, name: InodeName) -> Result<Displacement<'a>> {
+    pub(crate) fn begin(zone: &'a RaftZone, served: &ServedZone, name: InodeName) -> Result<Displacement<'a>> {
         let marks = &zone.replica().marks;
         let serial = if marks.is_active() { marks.serial(&name) } else { None };
         let mut displacement = Displacement { zone, name, serial, held: None, is_new_hold: false };
@@ -241,7 +241,7 @@ impl<'a> Displacement<'a> {
     }
 
     /// Makes the held text survive a power failure, as the text that replaces it may.
-    pub fn sync(&self) {
+    pub(crate) fn sync(&self) {
         if self.is_new_hold
             && let Some(held) = &self.held
         {

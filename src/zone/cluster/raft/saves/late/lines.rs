@@ -71,10 +71,10 @@ impl Counts {
 }
 
 impl LateLines {
-    pub const NONE: LateLines = LateLines::Known(BTreeMap::new());
+    pub(super) const NONE: LateLines = LateLines::Known(BTreeMap::new());
 
     /// The change from one version to the next.
-    pub fn between(before: &[u8], after: &[u8]) -> LateLines {
+    pub(super) fn between(before: &[u8], after: &[u8]) -> LateLines {
         let before = hash_lines(before);
         let after = hash_lines(after);
         let old = Counts::with_pairs(&before);
@@ -103,7 +103,7 @@ impl LateLines {
     }
 
     /// Adds a later change. It cancels no earlier one: it may be the truncation of a save whose text then arrives in time.
-    pub fn add(&mut self, later: LateLines) {
+    pub(super) fn add(&mut self, later: LateLines) {
         if let (LateLines::Known(lines), LateLines::Known(later)) = (&mut *self, later) {
             for (hash, later) in later {
                 let both = lines.entry(hash).or_insert(later);
@@ -118,7 +118,7 @@ impl LateLines {
     }
 
     /// Whether `new` has all of the late change that was still in `old`.
-    pub fn are_retained(&self, old: &[u8], new: &[u8]) -> bool {
+    pub(super) fn are_retained(&self, old: &[u8], new: &[u8]) -> bool {
         let old_lines = hash_lines(old);
         let old = Counts::with_pairs(&old_lines);
         let new = Counts::with_pairs(&hash_lines(new));

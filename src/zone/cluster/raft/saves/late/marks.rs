@@ -241,7 +241,7 @@ impl Marks {
     }
 
     /// Adds the marks of an earlier process.
-    pub fn load(&self, path: &Path) -> Result<()> {
+    pub(crate) fn load(&self, path: &Path) -> Result<()> {
         let stored: Vec<StoredMark> = match std::fs::read(path) {
             Ok(bytes) => model::decode("marks of late text", &bytes)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

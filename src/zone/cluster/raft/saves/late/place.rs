@@ -21,7 +21,7 @@ impl Place {
     }
 
     /// Returns what has this path now.
-    pub fn resolve(&self, state: &dyn MetaRead) -> Result<Option<Ino>> {
+    pub(super) fn resolve(&self, state: &dyn MetaRead) -> Result<Option<Ino>> {
         let Some(info) = state.zone_info()? else { return Ok(None) };
         let mut dir = Ino::ROOT;
         for name in self.0.split(|byte| *byte == b'/').skip(1) {
@@ -38,7 +38,7 @@ pub(super) struct Places(HashMap<Ino, Option<Place>>);
 
 impl Places {
     /// Returns `None` in a git directory, whose files the merge and git's own locks protect.
-    pub fn outside_git(&mut self, state: &dyn MetaRead, mut dir: Ino) -> Result<Option<Place>> {
+    pub(super) fn outside_git(&mut self, state: &dyn MetaRead, mut dir: Ino) -> Result<Option<Place>> {
         let mut passed = Vec::new();
         // Walks up to a directory whose place is known. The root and a git directory end the walk: they are added to
         // the map, where the next round finds them.

@@ -36,7 +36,7 @@ impl AppliedState {
 }
 
 /// Reads the position that a replica's metastore has reached.
-pub fn read_applied_state(state: &dyn MetaRead) -> Result<AppliedState> {
+pub(crate) fn read_applied_state(state: &dyn MetaRead) -> Result<AppliedState> {
     match state.get(Table::Sys, &keys::sys(APPLIED_KEY))? {
         Some(bytes) => model::decode("applied", &bytes),
         None => Ok(AppliedState::default()),

@@ -21,7 +21,7 @@ use crate::replica::{Reader, State};
 
 impl Replica {
     /// Applies a committed entry. An error means that this replica has failed and applies nothing further.
-    pub fn apply(&self, entry: &Entry) -> Result<()> {
+    pub(crate) fn apply(&self, entry: &Entry) -> Result<()> {
         self.room.retry(|| self.wait_for_memtable_space())?;
         let mut applying = self.applying.lock();
         if let Some(error) = applying.failure() {

@@ -21,7 +21,7 @@ pub(super) struct Applying {
 
 impl Applying {
     /// Starts from a metastore that has reached `mark`.
-    pub fn new(mark: AppliedState) -> Applying {
+    pub(super) fn new(mark: AppliedState) -> Applying {
         Applying {
             flushed: mark.clone(),
             mark,
@@ -32,55 +32,55 @@ impl Applying {
     }
 
     /// Continues from another metastore, which has reached `mark`. The change counts and a failure remain.
-    pub fn restart_at(&mut self, mark: AppliedState) {
+    pub(super) fn restart_at(&mut self, mark: AppliedState) {
         self.flushed = mark.clone();
         self.mark = mark;
         self.sessions = HashMap::new();
     }
 
     /// The last applied position, and the membership at that point.
-    pub fn mark(&self) -> &AppliedState {
+    pub(super) fn mark(&self) -> &AppliedState {
         &self.mark
     }
 
-    pub fn membership(&self) -> &Membership {
+    pub(super) fn membership(&self) -> &Membership {
         &self.mark.membership
     }
 
-    pub fn set_applied(&mut self, at: Position) {
+    pub(super) fn set_applied(&mut self, at: Position) {
         self.mark.applied = Some(at);
     }
 
-    pub fn set_membership(&mut self, at: Position, membership: &Membership) {
+    pub(super) fn set_membership(&mut self, at: Position, membership: &Membership) {
         self.mark.membership_at = Some(at);
         self.mark.membership = membership.clone();
     }
 
     /// The position that the metastore has reached.
-    pub fn flushed(&self) -> &AppliedState {
+    pub(super) fn flushed(&self) -> &AppliedState {
         &self.flushed
     }
 
-    pub fn set_flushed(&mut self, mark: AppliedState) {
+    pub(super) fn set_flushed(&mut self, mark: AppliedState) {
         self.flushed = mark;
     }
 
     /// Whether every applied entry is in the metastore.
-    pub fn is_flushed(&self) -> bool {
+    pub(super) fn is_flushed(&self) -> bool {
         self.mark == self.flushed
     }
 
     /// The error that has stopped the replica, perhaps in the middle of an entry.
-    pub fn failure(&self) -> Option<&Error> {
+    pub(super) fn failure(&self) -> Option<&Error> {
         self.failure.as_ref()
     }
 
-    pub fn fail(&mut self, error: Error) {
+    pub(super) fn fail(&mut self, error: Error) {
         self.failure = Some(error);
     }
 
     /// Takes a member's session for one of its batches. If that is not in memory, reads it from `state`.
-    pub fn begin_batch(&mut self, member: MemberId, state: &State) -> Result<Session> {
+    pub(super) fn begin_batch(&mut self, member: MemberId, state: &State) -> Result<Session> {
         if let Some(session) = self.sessions.remove(&member) {
             return Ok(session);
         }
@@ -91,13 +91,13 @@ impl Applying {
     }
 
     /// Puts the session back after a batch that has made this many `changes`.
-    pub fn end_batch(&mut self, member: MemberId, session: Session, changes: u64) {
+    pub(super) fn end_batch(&mut self, member: MemberId, session: Session, changes: u64) {
         self.sessions.insert(member, session);
         *self.change_counts.entry(member).or_default() += changes;
     }
 
     /// The number of changes by each member since the replica was opened.
-    pub fn change_counts(&self) -> &BTreeMap<MemberId, u64> {
+    pub(super) fn change_counts(&self) -> &BTreeMap<MemberId, u64> {
         &self.change_counts
     }
 }

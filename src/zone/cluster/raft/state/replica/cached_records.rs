@@ -24,7 +24,7 @@ pub(super) struct CachedRecords {
 }
 
 impl CachedRecords {
-    pub fn read(state: &State, membership: &Membership) -> Result<CachedRecords> {
+    pub(super) fn read(state: &State, membership: &Membership) -> Result<CachedRecords> {
         Ok(CachedRecords {
             is_paused: AtomicBool::new(pause_mark(state)?.is_some()),
             announcements: RwLock::new(Arc::new(Announcements::read(state, membership)?)),
@@ -33,21 +33,21 @@ impl CachedRecords {
         })
     }
 
-    pub fn is_paused(&self) -> bool {
+    pub(super) fn is_paused(&self) -> bool {
         self.is_paused.load(Ordering::Acquire)
     }
 
-    pub fn announcements(&self) -> Arc<Announcements> {
+    pub(super) fn announcements(&self) -> Arc<Announcements> {
         self.announcements.read().clone()
     }
 
-    pub fn settings(&self) -> ZoneSettings {
+    pub(super) fn settings(&self) -> ZoneSettings {
         *self.settings.read()
     }
 
     /// Reads again what `command`, which `state` includes, may have changed. The command version stays the same
     /// throughout an entry, so an announcement is only noted for [`CachedRecords::take_announcement`].
-    pub fn note_command(&self, command: &Command, state: &State) -> Result<()> {
+    pub(super) fn note_command(&self, command: &Command, state: &State) -> Result<()> {
         if let Command::SetSys { key, .. } | Command::CompareSys { key, .. } = command
             && [MODE_KEY, IDS_KEY, SETTING.key].contains(&key.as_str())
         {
@@ -63,21 +63,21 @@ impl CachedRecords {
     }
 
     /// Whether a member has announced its command version since the last call.
-    pub fn take_announcement(&self) -> bool {
+    pub(super) fn take_announcement(&self) -> bool {
         self.is_version_announced.swap(false, Ordering::AcqRel)
     }
 
-    pub fn reload_settings(&self, state: &State) -> Result<()> {
+    pub(super) fn reload_settings(&self, state: &State) -> Result<()> {
         *self.settings.write() = read_settings(state)?;
         Ok(())
     }
 
-    pub fn reload_pause(&self, state: &State) -> Result<()> {
+    pub(super) fn reload_pause(&self, state: &State) -> Result<()> {
         self.is_paused.store(pause_mark(state)?.is_some(), Ordering::Release);
         Ok(())
     }
 
-    pub fn reload_command_version(&self, state: &State, membership: &Membership) -> Result<()> {
+    pub(super) fn reload_command_version(&self, state: &State, membership: &Membership) -> Result<()> {
         *self.announcements.write() = Arc::new(Announcements::read(state, membership)?);
         Ok(())
     }

@@ -14,32 +14,32 @@ pub(super) struct ChangeCounters {
 
 impl ChangeCounters {
     /// Counts the commands and snapshots that changed `sys` records, such as members and settings.
-    pub fn records(&self) -> u64 {
+    pub(super) fn records(&self) -> u64 {
         self.records.load(Ordering::Acquire)
     }
 
     /// Counts the membership entries and snapshots that were applied.
-    pub fn memberships(&self) -> u64 {
+    pub(super) fn memberships(&self) -> u64 {
         self.memberships.load(Ordering::Acquire)
     }
 
     /// Counts the times that the whole state was replaced.
-    pub fn installs(&self) -> u64 {
+    pub(super) fn installs(&self) -> u64 {
         self.installs.load(Ordering::Acquire)
     }
 
-    pub fn note_command(&self, command: &Command) {
+    pub(super) fn note_command(&self, command: &Command) {
         if matches!(command, Command::SetSys { .. } | Command::CompareSys { .. } | Command::Import { .. }) {
             self.records.fetch_add(1, Ordering::AcqRel);
         }
     }
 
-    pub fn note_membership(&self) {
+    pub(super) fn note_membership(&self) {
         self.memberships.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Notes that the whole state was replaced, which may also have changed the records and the membership.
-    pub fn note_install(&self) {
+    pub(super) fn note_install(&self) {
         self.records.fetch_add(1, Ordering::AcqRel);
         self.memberships.fetch_add(1, Ordering::AcqRel);
         self.installs.fetch_add(1, Ordering::AcqRel);

@@ -17,7 +17,7 @@ pub(super) struct CurrentState {
 }
 
 impl CurrentState {
-    pub fn open(
+    pub(super) fn open(
         metastore: Arc<dyn Metastore>,
         metastores: Arc<dyn Metastores>,
         memory: Arc<SharedMemory>,
@@ -26,27 +26,27 @@ impl CurrentState {
         Ok(CurrentState { memory, metastores, state: RwLock::new(Arc::new(state)) })
     }
 
-    pub fn get(&self) -> Arc<State> {
+    pub(super) fn get(&self) -> Arc<State> {
         self.state.read().clone()
     }
 
-    pub fn memory(&self) -> &Arc<SharedMemory> {
+    pub(super) fn memory(&self) -> &Arc<SharedMemory> {
         &self.memory
     }
 
     /// Creates an empty metastore for a replacement.
-    pub fn stage(&self) -> Result<Arc<dyn Metastore>> {
+    pub(super) fn stage(&self) -> Result<Arc<dyn Metastore>> {
         self.metastores.stage()
     }
 
     /// Durably replaces the metastore, and returns a state over the new one. Readers do not see that yet.
-    pub fn promote(&self, staged: &Arc<dyn Metastore>) -> Result<Arc<State>> {
+    pub(super) fn promote(&self, staged: &Arc<dyn Metastore>) -> Result<Arc<State>> {
         self.metastores.promote(staged)?;
         Ok(Arc::new(State::over(staged.clone(), self.memory.caches())?))
     }
 
     /// Gives readers a state that [`CurrentState::promote`] has returned.
-    pub fn publish(&self, state: Arc<State>) {
+    pub(super) fn publish(&self, state: Arc<State>) {
         *self.state.write() = state;
     }
 }

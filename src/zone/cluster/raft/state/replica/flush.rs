@@ -17,17 +17,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Replica {
     /// The position that the metastore has reached.
-    pub fn flushed_state(&self) -> AppliedState {
+    pub(crate) fn flushed_state(&self) -> AppliedState {
         self.applying.lock().flushed().clone()
     }
 
     /// Whether every applied entry is in the metastore.
-    pub fn is_flushed(&self) -> bool {
+    pub(crate) fn is_flushed(&self) -> bool {
         self.applying.lock().is_flushed()
     }
 
     /// Whether the next entry can be applied without waiting for a flush.
-    pub fn has_memtable_space(&self) -> bool {
+    pub(crate) fn has_memtable_space(&self) -> bool {
         self.flushes.has_memory(&self.state()) && !self.needs_early_flush()
     }
 
@@ -66,19 +66,14 @@ impl Replica {
         flushed.and(self.state().shrink())
     }
 
-    /// Whether a frozen memtable awaits a flush.
-    pub fn wants_flush(&self) -> bool {
-        self.flushes.has_frozen()
-    }
-
     /// Flushes the frozen memtable, if there is one.
-    pub fn flush(&self) -> Result<()> {
+    pub(crate) fn flush(&self) -> Result<()> {
         let guard = self.flushes.lock();
         self.flush_frozen(&guard)
     }
 
     /// Durably writes everything applied so far to the metastore.
-    pub fn checkpoint(&self) -> Result<()> {
+    pub(crate) fn checkpoint(&self) -> Result<()> {
         let guard = self.flushes.lock();
         self.flush_frozen(&guard)?;
         self.freeze(&guard)?;

@@ -35,7 +35,7 @@ pub(super) struct FlushGuard<'a> {
 }
 
 impl FlushState {
-    pub fn new(memtable_bytes: u64) -> FlushState {
+    pub(super) fn new(memtable_bytes: u64) -> FlushState {
         FlushState {
             memtable_bytes,
             unflushed: Arc::default(),
@@ -46,21 +46,21 @@ impl FlushState {
         }
     }
 
-    pub fn lock(&self) -> FlushGuard<'_> {
+    pub(super) fn lock(&self) -> FlushGuard<'_> {
         FlushGuard { flushes: self, _lock: self.lock.lock() }
     }
 
-    pub fn try_lock(&self) -> Option<FlushGuard<'_>> {
+    pub(super) fn try_lock(&self) -> Option<FlushGuard<'_>> {
         Some(FlushGuard { flushes: self, _lock: self.lock.try_lock()? })
     }
 
     /// Notified when an entry has been applied.
-    pub fn unflushed(&self) -> &Arc<Notify> {
+    pub(super) fn unflushed(&self) -> &Arc<Notify> {
         &self.unflushed
     }
 
     /// Whether the memtables of `state` may grow.
-    pub fn has_memory(&self, state: &State) -> bool {
+    pub(super) fn has_memory(&self, state: &State) -> bool {
         let (active, frozen) = {
             let view = state.view.read_recursive();
             (view.active.bytes(), view.frozen.as_ref().map_or(0, |frozen| frozen.bytes()))
@@ -68,25 +68,20 @@ impl FlushState {
         active < self.memtable_bytes || (frozen > 0 && active < 2 * self.memtable_bytes)
     }
 
-    /// Whether a frozen memtable awaits a flush.
-    pub fn has_frozen(&self) -> bool {
-        self.frozen.lock().is_some()
-    }
-
     /// Whether the last flush has failed for lack of disk space.
-    pub fn is_stuck(&self) -> bool {
+    pub(super) fn is_stuck(&self) -> bool {
         self.is_stuck.load(Ordering::Relaxed)
     }
 
     /// Makes the next [`FlushGuard::take_changes`] report all keys.
-    pub fn forget_changes(&self) {
+    pub(super) fn forget_changes(&self) {
         *self.changes.lock() = None;
     }
 }
 
 impl FlushGuard<'_> {
     /// Freezes the active memtable, if it has whole entries to flush. There must be no frozen one.
-    pub fn freeze(&self, state: &State, applying: &Applying) {
+    pub(super) fn freeze(&self, state: &State, applying: &Applying) {
         // Never flush a partly applied entry: its first part would be applied again after a restart.
         if applying.failure().is_some() || applying.is_flushed() {
             return;
@@ -97,7 +92,7 @@ impl FlushGuard<'_> {
 
     /// Writes the frozen memtable to the metastore, and returns whether there was one. `before_commit` is given the
     /// position that is about to become durable.
-    pub fn write_frozen(
+    pub(super) fn write_frozen(
         &self,
         state: &State,
         applying: &Mutex<Applying>,
@@ -122,12 +117,12 @@ impl FlushGuard<'_> {
     }
 
     /// Returns the keys that were flushed since the last call. The first call reports all keys.
-    pub fn take_changes(&self) -> Changes {
+    pub(super) fn take_changes(&self) -> Changes {
         self.flushes.changes.lock().replace(Changes::default()).unwrap_or_else(Changes::all)
     }
 
     /// Forgets the flushed keys and the frozen memtable of a state that has been replaced.
-    pub fn reset(&self) {
+    pub(super) fn reset(&self) {
         self.flushes.forget_changes();
         *self.flushes.frozen.lock() = None;
     }

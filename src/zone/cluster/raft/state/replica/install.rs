@@ -17,7 +17,7 @@ use crate::replica::State;
 
 impl Replica {
     /// Prepares to receive a Raft snapshot into a new metastore.
-    pub fn stage(&self) -> Result<Incoming> {
+    pub(crate) fn stage(&self) -> Result<Incoming> {
         let staged = self.current.stage()?;
         Ok(if self.is_witness { Incoming::at_witness(staged) } else { Incoming::new(staged) })
     }
@@ -36,7 +36,7 @@ impl Replica {
     }
 
     /// Replaces the state with the Raft snapshot in `staged`, whose position must be `expect`.
-    pub fn install(&self, staged: &Arc<dyn Metastore>, expect: Option<Position>) -> Result<()> {
+    pub(crate) fn install(&self, staged: &Arc<dyn Metastore>, expect: Option<Position>) -> Result<()> {
         let mark = read_applied_state(&*staged.snapshot()?)?;
         if mark.applied != expect {
             return Err(Error::Corrupt("a zone's Raft snapshot does not end at the position that it claims".into()));

@@ -55,7 +55,8 @@ use crate::cluster::raft::saves::{Lateness, Marks, StaleReads};
 use crate::cluster::raft::state::versions::Announcements;
 use crate::replica::State;
 
-pub use applied_state::{AppliedState, read_applied_state};
+pub use applied_state::AppliedState;
+pub(crate) use applied_state::read_applied_state;
 
 /// Creates and replaces a replica's metastore when a Raft snapshot is installed.
 pub trait Metastores: Send + Sync {
@@ -121,7 +122,7 @@ pub struct Replica {
 
 impl Replica {
     /// Opens the replica stored in `metastore`, which may be empty.
-    pub fn open(
+    pub(crate) fn open(
         me: MemberId,
         session: u64,
         metastore: Arc<dyn Metastore>,
@@ -179,27 +180,27 @@ impl Replica {
     }
 
     /// Turns this into the replica of a witness.
-    pub fn of_witness(self) -> Replica {
+    pub(crate) fn of_witness(self) -> Replica {
         Replica { is_witness: true, ..self }
     }
 
     /// Whether this is a witness, which keeps only the membership records.
-    pub fn is_witness(&self) -> bool {
+    pub(crate) fn is_witness(&self) -> bool {
         self.is_witness
     }
 
     /// The pause marker, if the zone is paused.
-    pub fn paused(&self) -> Result<Option<bytes::Bytes>> {
+    pub(crate) fn paused(&self) -> Result<Option<bytes::Bytes>> {
         if self.records.is_paused() { pause_mark(&self.state()) } else { Ok(None) }
     }
 
     /// A counter that increases after each change to `sys` records, such as members and settings.
-    pub fn record_changes(&self) -> u64 {
+    pub(crate) fn record_changes(&self) -> u64 {
         self.counters.records()
     }
 
     /// The newest command version that all members support.
-    pub fn command_version(&self) -> u8 {
+    pub(crate) fn command_version(&self) -> u8 {
         self.announcements().lowest()
     }
 
@@ -214,12 +215,12 @@ impl Replica {
     }
 
     /// The zone's settings, as of the last applied entry.
-    pub fn settings(&self) -> ZoneSettings {
+    pub(crate) fn settings(&self) -> ZoneSettings {
         self.records.settings()
     }
 
     /// The current state.
-    pub fn state(&self) -> Arc<State> {
+    pub(crate) fn state(&self) -> Arc<State> {
         self.current.get()
     }
 
@@ -229,7 +230,7 @@ impl Replica {
     }
 
     /// This node's member id in the zone.
-    pub fn me(&self) -> MemberId {
+    pub(crate) fn me(&self) -> MemberId {
         self.me
     }
 
@@ -239,7 +240,7 @@ impl Replica {
     }
 
     /// The last applied position, and the membership at that point.
-    pub fn applied_state(&self) -> AppliedState {
+    pub(crate) fn applied_state(&self) -> AppliedState {
         self.applying.lock().mark().clone()
     }
 
@@ -250,7 +251,7 @@ impl Replica {
     }
 
     /// The number of changes by each member since the replica was opened.
-    pub fn change_counts(&self) -> BTreeMap<MemberId, u64> {
+    pub(crate) fn change_counts(&self) -> BTreeMap<MemberId, u64> {
         self.applying.lock().change_counts().clone()
     }
 
@@ -265,12 +266,12 @@ impl Replica {
     }
 
     /// Waits up to `at_most` for [`Replica::applied`] to exceed `seen`, or for the replica to close.
-    pub fn wait_change(&self, seen: u64, at_most: Duration) {
+    pub(crate) fn wait_change(&self, seen: u64, at_most: Duration) {
         self.progress.wait_change(seen, at_most);
     }
 
     /// Ends the waits for memtable space and those in [`Replica::wait_change`].
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.progress.close();
     }
 
@@ -292,7 +293,7 @@ impl Replica {
     }
 
     /// The replica's change listener.
-    pub fn listener(&self) -> &dyn Listener {
+    pub(crate) fn listener(&self) -> &dyn Listener {
         &*self.listener
     }
 }

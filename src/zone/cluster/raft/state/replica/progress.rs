@@ -15,7 +15,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub fn new(applied: u64) -> Progress {
+    pub(super) fn new(applied: u64) -> Progress {
         Progress {
             applied: AtomicU64::new(applied),
             changed: Condvar::new(),
@@ -25,17 +25,17 @@ impl Progress {
     }
 
     /// One past the index of the last applied entry.
-    pub fn applied(&self) -> u64 {
+    pub(super) fn applied(&self) -> u64 {
         self.applied.load(Ordering::Acquire)
     }
 
     /// Publishes a new position. [`Progress::notify_waiters`] must follow, once the apply lock is released.
-    pub fn set_applied(&self, applied: u64) {
+    pub(super) fn set_applied(&self, applied: u64) {
         self.applied.store(applied, Ordering::Release);
     }
 
     /// Waits up to `at_most` for the entry at `index` to be applied. Returns whether it was.
-    pub fn wait_applied(&self, index: u64, at_most: Duration) -> bool {
+    pub(super) fn wait_applied(&self, index: u64, at_most: Duration) -> bool {
         let until = Instant::now() + at_most;
         let mut waiting = self.waiting.lock();
         while self.applied() <= index {
@@ -47,7 +47,7 @@ impl Progress {
     }
 
     /// Waits up to `at_most` for [`Progress::applied`] to exceed `seen`, or for the replica to close.
-    pub fn wait_change(&self, seen: u64, at_most: Duration) {
+    pub(super) fn wait_change(&self, seen: u64, at_most: Duration) {
         let until = Instant::now() + at_most;
         let mut waiting = self.waiting.lock();
         while self.applied() <= seen && !self.is_closed() {
@@ -58,23 +58,23 @@ impl Progress {
     }
 
     /// Waits up to `at_most` for the next [`Progress::notify_waiters`].
-    pub fn wait_notified(&self, at_most: Duration) {
+    pub(super) fn wait_notified(&self, at_most: Duration) {
         let mut waiting = self.waiting.lock();
         self.changed.wait_for(&mut waiting, at_most);
     }
 
-    pub fn notify_waiters(&self) {
+    pub(super) fn notify_waiters(&self) {
         // A waiter holds the lock from its check until it sleeps, so it cannot miss this notification.
         drop(self.waiting.lock());
         self.changed.notify_all();
     }
 
-    pub fn close(&self) {
+    pub(super) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.notify_waiters();
     }
 
-    pub fn is_closed(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
     }
 }

@@ -20,11 +20,11 @@ use crate::cluster::raft::read::lease::ReadCheck;
 use crate::cluster::raft::read::lease_grantor::steady_now;
 
 /// The register that all clients contend for.
-pub const REGISTER: &str = "register";
+pub(super) const REGISTER: &str = "register";
 
 /// The outcome of a compare-and-swap, as its client saw it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SwapResult {
+pub(crate) enum SwapResult {
     Done,
     Refused,
     Unknown,
@@ -32,7 +32,7 @@ pub enum SwapResult {
 
 /// A compare-and-swap; times in simulated microseconds.
 #[derive(Clone, Debug)]
-pub struct Swap {
+pub(crate) struct Swap {
     pub expect: u64,
     pub value: u64,
     pub start: u64,
@@ -42,7 +42,7 @@ pub struct Swap {
 
 /// A read of the register.
 #[derive(Clone, Copy, Debug)]
-pub struct Read {
+pub(crate) struct Read {
     pub value: u64,
     pub start: u64,
     pub end: u64,
@@ -52,7 +52,7 @@ pub struct Read {
 
 /// The history of all clients.
 #[derive(Default)]
-pub struct History {
+pub(crate) struct History {
     pub swaps: Vec<Swap>,
     pub reads: Vec<Read>,
     /// The highest acknowledged and the highest proposed value of each client's counter.
@@ -61,23 +61,23 @@ pub struct History {
 }
 
 /// The state that clients share.
-pub struct Common {
+pub(crate) struct Common {
     pub began: Instant,
     pub record: Mutex<History>,
 }
 
 impl Common {
-    pub fn new() -> Common {
+    pub(super) fn new() -> Common {
         Common { began: Instant::now(), record: Mutex::default() }
     }
 
-    pub fn now(&self) -> u64 {
+    pub(super) fn now(&self) -> u64 {
         self.began.elapsed().as_micros() as u64
     }
 }
 
 /// Reads an integer from the `sys` table.
-pub fn number(running: &Running, key: &str) -> u64 {
+pub(super) fn number(running: &Running, key: &str) -> u64 {
     let value = running.replica.state().fetch(Table::Sys, &keys::sys(key)).unwrap();
     value.map_or(0, |bytes| u64::from_be_bytes(bytes.as_ref().try_into().unwrap()))
 }
@@ -87,7 +87,7 @@ fn bytes(number: u64) -> Option<Vec<u8>> {
 }
 
 /// Runs a client until its member dies or the time `until`.
-pub async fn run(client: u64, running: Arc<Running>, common: Arc<Common>, seed: u64, until: Duration) {
+pub(super) async fn run(client: u64, running: Arc<Running>, common: Arc<Common>, seed: u64, until: Duration) {
     let mut random = Rng::with_seed(seed);
     while running.alive.load(Ordering::SeqCst) && common.began.elapsed() < until {
         tokio::time::sleep(Duration::from_millis(random.u64(..40))).await;
@@ -160,12 +160,12 @@ async fn read(running: &Running, common: &Common) {
 }
 
 /// Proposes a command until it is applied. Returns `None` if the outcome is unknown, as when the member dies.
-pub async fn propose(running: &Running, command: &Command, twice: bool) -> Option<Result<(), Error>> {
+pub(super) async fn propose(running: &Running, command: &Command, twice: bool) -> Option<Result<(), Error>> {
     propose_with(running, command, None, twice).await
 }
 
 /// Proposes a command as [`propose`] does, with encoded content in its entry.
-pub async fn propose_with(
+pub(super) async fn propose_with(
     running: &Running,
     command: &Command,
     content: Option<Bytes>,

@@ -25,7 +25,7 @@ use crate::cluster::replication::ReplicaStore;
 use crate::cluster::replication::inline_replicas::InlineReplicas;
 use crate::{Preallocate, Wal, WalConfig};
 
-pub const ZONE: ZoneIndex = ZoneIndex(1);
+pub(super) const ZONE: ZoneIndex = ZoneIndex(1);
 
 /// Stands in for the metastore's file: the next start finds whichever metastore was last promoted.
 struct MetastoreFile(Mutex<Arc<dyn Metastore>>);
@@ -42,7 +42,7 @@ impl Metastores for MetastoreFile {
 }
 
 /// A copy that later commits do not change.
-pub fn copy(state: Arc<dyn MetaSnapshot>) -> Arc<dyn Metastore> {
+pub(super) fn copy(state: Arc<dyn MetaSnapshot>) -> Arc<dyn Metastore> {
     let mut into = Incoming::new(Arc::new(MemoryMetastore::new()));
     let mut from = Outgoing::new(state);
     while let Some(piece) = from.piece().unwrap() {
@@ -51,7 +51,7 @@ pub fn copy(state: Arc<dyn MetaSnapshot>) -> Arc<dyn Metastore> {
     into.finish().unwrap()
 }
 
-pub fn open_wal(disk: &SimDisk) -> Arc<Flusher> {
+pub(super) fn open_wal(disk: &SimDisk) -> Arc<Flusher> {
     let settings =
         WalConfig { segment_bytes: 16 << 10, max_spares: 3, preallocate: Preallocate::Inline, ..WalConfig::default() };
     let log = Wal::open(Arc::new(disk.clone()), Path::new("/log"), Arc::new(NoContent), settings).unwrap();
@@ -59,12 +59,12 @@ pub fn open_wal(disk: &SimDisk) -> Arc<Flusher> {
     Flusher::manual(log)
 }
 
-pub fn open_replicas(disk: &SimDisk) -> Arc<ReplicaStore> {
+pub(super) fn open_replicas(disk: &SimDisk) -> Arc<ReplicaStore> {
     Arc::new(ReplicaStore::open(Arc::new(disk.clone()), "/mirror".into(), &[ZONE]).unwrap())
 }
 
 /// A running member.
-pub struct Running {
+pub(crate) struct Running {
     pub group: Arc<dyn Consensus>,
     pub replica: Arc<Replica>,
     pub inline: Arc<InlineReplicas>,
@@ -78,7 +78,7 @@ pub struct Running {
 }
 
 /// A machine.
-pub struct Host {
+pub(crate) struct Host {
     pub id: MemberId,
     pub is_witness: bool,
     pub running: Option<Arc<Running>>,
@@ -89,13 +89,13 @@ pub struct Host {
 
 impl Host {
     /// Creates a machine with an empty disk.
-    pub fn new(id: MemberId, is_witness: bool) -> Host {
+    pub(super) fn new(id: MemberId, is_witness: bool) -> Host {
         let (disk, store) = (SimDisk::new(), Arc::new(MemoryMetastore::new()));
         Host { id, is_witness, running: None, disk, store, session: 0 }
     }
 
     /// Starts the member.
-    pub async fn start(&mut self, net: &Arc<Net>, seed: u64, config: &GroupConfig) {
+    pub(super) async fn start(&mut self, net: &Arc<Net>, seed: u64, config: &GroupConfig) {
         self.session += 1;
         let flusher = open_wal(&self.disk);
         let group_log = Arc::new(GroupLog::open(flusher.clone(), ZONE).unwrap());
@@ -134,13 +134,13 @@ impl Host {
     }
 
     /// The number of entries that the metastore includes.
-    pub fn checkpointed_entries(&self) -> u64 {
+    pub(super) fn checkpointed_entries(&self) -> u64 {
         let store = self.running.as_ref().map_or_else(|| self.store.clone(), |running| running.place.0.lock().clone());
         read_applied_state(&*store.snapshot().unwrap()).unwrap().applied.map_or(0, |at| at.index + 1)
     }
 
     /// Kills the member, as by SIGKILL or, given a seed in `power`, by a power cut that loses unsynced data.
-    pub fn stop(&mut self, net: &Net, power: Option<u64>) {
+    pub(super) fn stop(&mut self, net: &Net, power: Option<u64>) {
         let Some(running) = self.running.take() else { return };
         running.alive.store(false, Ordering::SeqCst);
         net.left(self.id);

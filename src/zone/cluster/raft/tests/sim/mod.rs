@@ -215,7 +215,7 @@ impl World {
                 .replica
                 .state()
                 .read(&mut |state| {
-                    digest = crate::digest(state)?;
+                    digest = crate::digest::digest(state)?;
                     Ok(())
                 })
                 .unwrap();

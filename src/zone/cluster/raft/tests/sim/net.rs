@@ -27,7 +27,7 @@ use crate::cluster::replication::inline_replicas::Inventories;
 type Peer = (Arc<dyn Consensus>, Arc<Replica>);
 
 /// The network.
-pub struct Net {
+pub(crate) struct Net {
     members: Mutex<BTreeMap<MemberId, Peer>>,
     /// The replica stores of the running members.
     pub stores: Mutex<BTreeMap<MemberId, Arc<ReplicaStore>>>,
@@ -43,7 +43,7 @@ pub struct Net {
 }
 
 impl Net {
-    pub fn new(seed: u64) -> Net {
+    pub(super) fn new(seed: u64) -> Net {
         let mut random = Rng::with_seed(seed ^ 0x6e65_7477);
         let loss = [1_000_000, 200, 40][random.usize(..3)];
         Net {
@@ -57,20 +57,20 @@ impl Net {
         }
     }
 
-    pub fn joined(&self, id: MemberId, group: Arc<dyn Consensus>, replica: Arc<Replica>) {
+    pub(super) fn joined(&self, id: MemberId, group: Arc<dyn Consensus>, replica: Arc<Replica>) {
         self.members.lock().insert(id, (group, replica));
     }
 
-    pub fn left(&self, id: MemberId) {
+    pub(super) fn left(&self, id: MemberId) {
         self.members.lock().remove(&id);
         self.stores.lock().remove(&id);
     }
 
-    pub fn cut(&self, from: MemberId, to: MemberId) {
+    pub(super) fn cut(&self, from: MemberId, to: MemberId) {
         self.cuts.lock().insert((from, to));
     }
 
-    pub fn heal(&self) {
+    pub(super) fn heal(&self) {
         self.cuts.lock().clear();
     }
 
@@ -103,7 +103,7 @@ impl Net {
 }
 
 /// Lets one member list the replicas of those that it can reach.
-pub struct SimInventories {
+pub(crate) struct SimInventories {
     pub net: Weak<Net>,
     pub from: MemberId,
 }
@@ -121,7 +121,7 @@ impl Inventories for SimInventories {
 }
 
 /// One member's links to the others.
-pub struct SimLinks {
+pub(crate) struct SimLinks {
     pub net: Arc<Net>,
     pub from: MemberId,
     pub alive: Arc<AtomicBool>,
@@ -135,14 +135,14 @@ impl Links for SimLinks {
 
 impl SimLinks {
     /// The link to one member.
-    pub fn to(&self, id: MemberId) -> SimLink {
+    pub(super) fn to(&self, id: MemberId) -> SimLink {
         SimLink { net: self.net.clone(), from: self.from, to: id, alive: self.alive.clone() }
     }
 }
 
 /// A link to one member.
 #[derive(Clone)]
-pub struct SimLink {
+pub(crate) struct SimLink {
     net: Arc<Net>,
     from: MemberId,
     to: MemberId,
