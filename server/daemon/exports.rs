@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use nexus_kernel::vfs::{AttachedFileSystems, Follow, Layer, MountTable, walk};
+use nexus_kernel::vfs::{AttachedFileSystems, Follow, Layer, MountTable, Resolved, walk};
 use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, ZoneIndex};
 use nexus_remote::Server;
 use nexus_services::{Stack, View, ViewState};
@@ -176,4 +176,10 @@ pub(crate) fn find_below(fs: &dyn FileSystem, top: FileId, path: &Path) -> Resul
     let path = [b"/", path.as_os_str().as_bytes(), b"/"].concat();
     // The second lookup takes the reference.
     Ok(fs.lookup(ctx, walk(fs, ctx, top, &path, Follow::Never)?.id(), b".")?.node)
+}
+
+/// Finds a file by its path from the volume's root, without checking rights or following symbolic links.
+pub(crate) fn find_exact<'a>(tree: &'a dyn FileSystem, path: &Path) -> nexus_kernel::Result<Resolved<'a>> {
+    let path = Path::new("/").join(path);
+    walk(tree, &RequestContext::ROOT, FileId::ROOT, path.as_os_str().as_bytes(), Follow::Never)
 }

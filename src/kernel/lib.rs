@@ -32,7 +32,6 @@ pub mod ids;
 pub mod machine;
 pub mod model;
 pub mod ports;
-pub mod protocol;
 pub mod query;
 pub mod router;
 pub mod util;

@@ -7,13 +7,13 @@ use nexus::Volume;
 use nexus_control::{Reply, SharedZoneStatus, UnjoinedZone};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::command::NewKind;
-use nexus_kernel::protocol::FileMetadataProtocol;
 use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{Error, FileId, RequestContext};
+use nexus_kernel::vfs::Resolved;
+use nexus_kernel::{Error, FileId, FileSystem, RequestContext};
 use nexus_services::{Caller, MountMap};
 
-use crate::exports::{Exports, Location};
+use crate::exports::{Exports, Location, find_exact};
 use crate::front_end::{LinuxMount, Mounts};
 
 /// What the paths and inode numbers of a request and its reply mean.
@@ -61,10 +61,7 @@ pub(crate) fn own_mounts(mounts: &dyn Mounts) -> MountMap {
 pub(crate) fn find_directory(volume: &Volume, exports: &Exports, caller: &Caller, path: &Path) -> CodedResult<FileId> {
     check_path(path)?;
     let found = match caller.is_admin() {
-        true => exports
-            .tree()
-            .stat_exact(path.as_os_str().as_bytes())
-            .with_context(|| format!("cannot access {}", printable(path)))?,
+        true => find_exact(&exports.tree(), path).with_context(|| format!("cannot access {}", printable(path)))?.attr,
         false => volume.service_manager().resolve(caller, path)?,
     };
     found
@@ -77,13 +74,15 @@ pub(crate) fn find_directory(volume: &Volume, exports: &Exports, caller: &Caller
 /// Creates a directory of the daemon's user, unless its name exists.
 pub(crate) fn make_directory(volume: &Volume, exports: &Exports, path: &Path) -> CodedResult<FileId> {
     check_path(path)?;
-    if let Some(parent) = path.parent() {
+    if let (Some(parent), Some(name)) = (path.parent(), path.file_name()) {
         find_directory(volume, exports, &Caller::OWNER, parent)?;
         let owner = RequestContext::new(rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        let path: PathBuf = path.components().collect();
-        match exports.tree().create_path(&owner.caller(), path.as_os_str().as_bytes(), NewKind::Directory, 0o755) {
-            Ok(_) | Err(Error::Exists) => {}
-            Err(error) => return Err(error).context(format!("cannot create {}", printable(&path))),
+        let tree = exports.tree();
+        let create = |dir: Resolved<'_>| tree.mknod(&owner, dir.id(), name.as_bytes(), NewKind::Directory, 0o755);
+        match find_exact(&tree, parent).and_then(create) {
+            Ok(created) => tree.forget(created.node, 1),
+            Err(Error::Exists) => {}
+            Err(error) => return Err(error).context(format!("cannot create {}", printable(path))),
         }
     }
     find_directory(volume, exports, &Caller::OWNER, path)

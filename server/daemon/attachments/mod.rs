@@ -18,7 +18,6 @@ use nexus_control::{Spec, SpecLimits};
 use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::model::{Inode, InodeFlags};
 use nexus_kernel::ports::object_store::StoreStats;
-use nexus_kernel::protocol::FileMetadataProtocol;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::util::state_file;
 use nexus_kernel::util::text::printable;
@@ -29,7 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use self::handover::AttachmentHandover;
 pub use self::handover::SavedAttachments;
-use crate::exports::{Location, find_root};
+use crate::exports::{Location, find_exact, find_root};
 use crate::front_end::{BucketMount, LinuxMount, Mounts, Unmount};
 use crate::mountinfo;
 
@@ -372,7 +371,7 @@ impl Attachments {
     /// Finds the directory that an attachment is to cover. Messages call it `target`.
     fn empty_directory(&self, spec: &Spec, target: &Path) -> CodedResult<FileId> {
         let target = printable(&target);
-        let found = self.mounts.exports().tree().stat_exact(spec.path.as_os_str().as_bytes());
+        let found = find_exact(&self.mounts.exports().tree(), &spec.path).map(|found| found.attr);
         match found.ok().filter(|found| found.inode.is_dir()) {
             None => Err(error!(InvalidInput, "{target} is not a directory").hint("create it with mkdir, then attach")),
             Some(dir)

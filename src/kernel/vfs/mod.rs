@@ -33,6 +33,5 @@ pub use handles::{HandleTable, OpenFile};
 pub use layer::{Layer, Stage, chain};
 pub use locks::{LocalLocks, LockMirror, SavedLocks};
 pub use mount_table::{AttachedFileSystems, MountTable, PinnedDir, is_attached};
-pub(crate) use path::split_last_name;
 pub use path::{Follow, Resolved, walk, walk_to_parent};
 pub use permission::{Access, PermissionCheck, check_access};

@@ -110,7 +110,7 @@ pub fn walk_to_parent<'a, 'p>(
 }
 
 /// Splits a path before its last name, and drops trailing slashes. Fails if it ends in `.` or `..`, or is the root.
-pub(crate) fn split_last_name(path: &[u8]) -> Result<(&[u8], &[u8])> {
+fn split_last_name(path: &[u8]) -> Result<(&[u8], &[u8])> {
     let end = path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
     let (path, _) = path.split_at(end);
     let (dir, name) = path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1));
