@@ -379,9 +379,9 @@ fn sources(path: &Path) -> Vec<PathBuf> {
     }
 }
 
-/// The directory with the `lib.rs` of the crate that `path` is in.
+/// The directory with the `lib.rs` or `main.rs` of the crate that `path` is in.
 fn crate_directory(path: &Path) -> &Path {
-    path.ancestors().find(|directory| directory.join("lib.rs").exists()).unwrap()
+    path.ancestors().find(|directory| directory.join("lib.rs").exists() || directory.join("main.rs").exists()).unwrap()
 }
 
 /// The module path of a file or directory in its crate, such as `["volume", "gc"]`.

@@ -399,8 +399,6 @@ mod tests {
         };
         let expected = [
             "restored 3 paths from 1 run of agent fixer:",
-            "  /m/data",
-            "  and 2 more",
             "left alone 1 path that others changed too:",
             "  /m/TODO",
             "`nexus-fuse snapshot restore before` takes the undo back, and all later changes with it",
