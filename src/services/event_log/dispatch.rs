@@ -21,7 +21,7 @@ impl Dispatch for AuditLog {
     fn route<'a>(&'a self, call: Call<'a>, request: &'a Request) -> Option<Route<'a>> {
         let route = match request {
             Request::ReadLog { filter, after, wait_ms } => Route::query(move || {
-                self.read_for(call, filter, *after, u64::MAX, Duration::from_millis(*wait_ms)).map(Response::Events)
+                read_for(self, call, filter, *after, u64::MAX, Duration::from_millis(*wait_ms)).map(Response::Events)
             }),
             Request::LogEnd => {
                 Route::query(|| Ok(Response::Events(EventPage { next: self.end()?, ..EventPage::default() })))
@@ -43,7 +43,7 @@ impl Dispatch for AuditLog {
                 Route::query(move || {
                     let mut found = members::of(&mut self.db.read()?, events)?;
                     if !found.is_empty() && !call.caller.is_admin() {
-                        let page = self.read_for(call, filter, *after, u64::MAX, Duration::ZERO)?;
+                        let page = read_for(self, call, filter, *after, u64::MAX, Duration::ZERO)?;
                         let visible: BTreeSet<u64> = page.events.iter().map(|event| event.seq).cold_collect();
                         found.retain(|seq, _| visible.contains(seq));
                     }
@@ -57,51 +57,48 @@ impl Dispatch for AuditLog {
     }
 }
 
-impl AuditLog {
-    /// Returns the next events that the caller may see, up to `last_event`.
-    pub(crate) fn read_for(
-        &self,
-        call: Call<'_>,
-        filter: &LogFilter,
-        after: Option<u64>,
-        last_event: u64,
-        wait: Duration,
-    ) -> Result<EventPage> {
-        let principal = filter.principal.as_deref().map(Principal::parse).transpose()?;
-        // A misspelt name must not look like a clean record. A subscriber may be waiting for a new one.
-        if let Some(principal) = principal.as_ref().filter(|_| after.is_none() && wait.is_zero())
-            && !self.mentions(principal)?
-            && (!filter.related || tenures::below(&mut self.db.read()?, principal)?.is_empty())
-        {
-            match principal {
-                Principal::User(name) => drop(users::require(&mut self.db.read()?, name)?),
-                Principal::Agent(name) => drop(store::require(&mut self.db.read()?, name)?),
-                Principal::Owner => {}
-            }
+/// Returns the next events that the caller may see, up to `last_event`.
+pub(crate) fn read_for(
+    log: &AuditLog,
+    call: Call<'_>,
+    filter: &LogFilter,
+    after: Option<u64>,
+    last_event: u64,
+    wait: Duration,
+) -> Result<EventPage> {
+    let principal = filter.principal.as_deref().map(Principal::parse).transpose()?;
+    // A misspelt name must not look like a clean record. A subscriber may be waiting for a new one.
+    if let Some(principal) = principal.as_ref().filter(|_| after.is_none() && wait.is_zero())
+        && !log.mentions(principal)?
+        && (!filter.related || tenures::below(&mut log.db.read()?, principal)?.is_empty())
+    {
+        match principal {
+            Principal::User(name) => drop(users::require(&mut log.db.read()?, name)?),
+            Principal::Agent(name) => drop(store::require(&mut log.db.read()?, name)?),
+            Principal::Owner => {}
         }
-        let agents = match &principal {
-            Some(principal) if filter.related => tenures::below(&mut self.db.read()?, principal)?,
-            _ => Vec::new(),
-        };
-        let principals = match principal {
-            Some(agent @ Principal::Agent(_)) => store::family(&mut self.db.read()?, &agent)?,
-            other => Vec::from_iter(other),
-        };
-        let view = (!call.caller.is_admin()).then(|| call.viewpoint()).transpose()?;
-        let shows =
-            |key: &FileKey, path: &Path| view.as_ref().is_some_and(|view| view.could_read(key, path) == Ok(true));
-        let selection = Selection {
-            principals: principals.iter().map(Principal::to_string).collect(),
-            agents,
-            is_related_wanted: filter.related,
-            ops: &filter.ops,
-            since_sec: filter.since_sec,
-            last_event,
-            below: filter.path.as_ref().map(|path| call.mounts.to_volume(&path.0)).transpose()?,
-            is_visible: view.is_some().then_some(&shows),
-        };
-        // A viewpoint does not follow revocations, so it must not outlive one for long.
-        let wait = if view.is_some() { wait.min(Duration::from_millis(500)) } else { wait };
-        self.read(&selection, after, wait, call.mounts)
     }
+    let agents = match &principal {
+        Some(principal) if filter.related => tenures::below(&mut log.db.read()?, principal)?,
+        _ => Vec::new(),
+    };
+    let principals = match principal {
+        Some(agent @ Principal::Agent(_)) => store::family(&mut log.db.read()?, &agent)?,
+        other => Vec::from_iter(other),
+    };
+    let view = (!call.caller.is_admin()).then(|| call.viewpoint()).transpose()?;
+    let shows = |key: &FileKey, path: &Path| view.as_ref().is_some_and(|view| view.could_read(key, path) == Ok(true));
+    let selection = Selection {
+        principals: principals.iter().map(Principal::to_string).collect(),
+        agents,
+        is_related_wanted: filter.related,
+        ops: &filter.ops,
+        since_sec: filter.since_sec,
+        last_event,
+        below: filter.path.as_ref().map(|path| call.mounts.to_volume(&path.0)).transpose()?,
+        is_visible: view.is_some().then_some(&shows),
+    };
+    // A viewpoint does not follow revocations, so it must not outlive one for long.
+    let wait = if view.is_some() { wait.min(Duration::from_millis(500)) } else { wait };
+    log.read(&selection, after, wait, call.mounts)
 }

@@ -35,6 +35,7 @@ use crate::util::Worker;
 
 pub(crate) use chain::{end, hold, release};
 pub(crate) use changes::{ChangeHistory, LoggedRun, undo_detail};
+pub(crate) use dispatch::read_for;
 pub(crate) use feed::{Change, Feed, FeedPage};
 
 /// The detail of a change that a view has made in a zone that was offline.

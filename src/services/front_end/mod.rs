@@ -17,7 +17,7 @@ use crate::api::{Action, EventPage, HostUser, LogFilter};
 use crate::auth::{Auth, Credential, Login};
 use crate::error::{Error, Result};
 use crate::event_bus::Topic;
-use crate::event_log::AuditLog;
+use crate::event_log::{self, AuditLog};
 use crate::hooks::{HookEngine, Restored};
 use crate::host::MountMap;
 use crate::manager::Services;
@@ -91,7 +91,7 @@ impl Services {
     ) -> Result<EventPage> {
         let call = Call { mounts, ..self.call(caller) };
         call.load(AuditLog::NAME)?;
-        self.log.read_for(call, filter, Some(after), last_event, Duration::ZERO)
+        event_log::read_for(&self.log, call, filter, Some(after), last_event, Duration::ZERO)
     }
 
     /// Sets who knows the writers of a front end that does not report its opens.
