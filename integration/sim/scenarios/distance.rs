@@ -12,7 +12,8 @@ use crate::cluster::{Setup, Topology};
 use crate::run::{Required, require};
 use crate::workload::absolute;
 
-const FILES: u32 = 20;
+/// On slow disks a lease sometimes expires during a commit, so a few files say little about the mean.
+const FILES: u32 = 60;
 
 pub(super) fn all() -> Vec<Scenario> {
     vec![Scenario::new("new-file-takes-two-round-trips-up-to-200-ms", sweep)]
