@@ -59,7 +59,7 @@ async def options_are_kept_and_a_failed_checkpoint_blocks_the_prompt(project, mo
         seen.append(event["prompt"])
         return {}
 
-    async def fail():
+    async def fail(_label):
         raise NexusError("the disk is full")
 
     hooks = {"UserPromptSubmit": [HookMatcher(hooks=[own_hook])]}
