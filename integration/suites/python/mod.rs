@@ -16,9 +16,10 @@ const WORKSPACES: &str = "sandbox/test_workspaces.py";
 const NOT_LONG: &str = "not from_a_git_url and not ((TestCopy or TestGet or TestPut) and remote)";
 /// The tests of fsspec's own suite that copy trees. Without `--full`, they run only on an embedded volume.
 const REMOTE_COPIES: &str = "(TestCopy or TestGet or TestPut) and remote";
-/// Leaves out the slowest tests of the release, those that use private modules, and its check of the recorded API.
+/// Leaves out the slowest tests of the release, those that use private modules or replace a method, and its check of the
+/// recorded API.
 const NOT_REPEATED: &str = "not (glob_edge_cases or thirty or after_its_lease or every_rule_is_a_flag_of_run \
-    or test_notes or test_released_api)";
+    or test_notes or covers_bash or test_released_api)";
 
 /// The cases of this suite. Together they run every test.
 pub fn cases() -> Vec<Case> {
